@@ -5,18 +5,21 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use futures::future::select_ok;
 use kvdb_proto::discovery::address::{host_name, ip};
+use kvdb_proto::internal::lookup_failure;
 use libp2p::Multiaddr;
 use libp2p::multiaddr::Protocol;
 use libp2p::tcp::tokio::TcpStream as TcpSocket;
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::TcpStream;
+
+use super::names::lookup;
+use super::race::first_success;
 
 /// Common web application firewall rules block requests without a `User-Agent` header.
 pub(super) const USER_AGENT: &str = concat!("kvdb/", env!("CARGO_PKG_VERSION"));
 
 /// DNS records tried per host name.
-const MAX_RECORDS: u32 = 8;
+const MAX_RECORDS: usize = 8;
 /// The delay between connection attempts to successive records, so that a dead address does not use up the timeout (RFC 8305).
 const STAGGER: Duration = Duration::from_millis(250);
 
@@ -70,24 +73,34 @@ impl Endpoint {
         Some(endpoint)
     }
 
-    /// Uses the system's resolver, which follows changes to its configuration.
-    pub(super) async fn connect(&self) -> io::Result<TcpStream> {
-        let records = lookup_host(self.to_string()).await?.filter(self.accepts);
-        let attempts = (0..MAX_RECORDS).zip(records).map(|(rank, record)| {
-            Box::pin(async move {
-                if rank > 0 {
-                    tokio::time::sleep(STAGGER * rank).await;
-                }
-                TcpStream::connect(record).await
-            })
-        });
-        let attempts: Vec<_> = attempts.collect();
-        if attempts.is_empty() {
-            return Err(io::Error::other(
-                "the name has no record of this IP version",
-            ));
+    /// The socket addresses to try, of which there is at least one.
+    pub(super) async fn resolve(&self) -> io::Result<Vec<SocketAddr>> {
+        let name = match &self.host {
+            Host::Ip(ip) => return Ok(vec![SocketAddr::new(*ip, self.port)]),
+            Host::Name(name) => name,
+        };
+        let failed = |cause: &str| io::Error::other(lookup_failure(name, cause));
+        let found = lookup(name.clone()).await;
+        let found = found.map_err(|it| failed(&it.to_string()))?;
+        let records = found.into_iter().map(|ip| SocketAddr::new(ip, self.port));
+        let records: Vec<_> = records.filter(self.accepts).take(MAX_RECORDS).collect();
+        if records.is_empty() {
+            return Err(failed("no record of this IP version"));
         }
-        let (socket, _) = select_ok(attempts).await?;
+        Ok(records)
+    }
+
+    /// The error of the preferred record.
+    pub(super) fn first_error(errors: Vec<io::Error>) -> io::Error {
+        let first = errors.into_iter().next();
+        first.unwrap_or_else(|| io::ErrorKind::AddrNotAvailable.into())
+    }
+
+    /// Connects to one of the results of [`Self::resolve`].
+    pub(super) async fn connect(records: Vec<SocketAddr>) -> io::Result<TcpStream> {
+        let attempts = records.into_iter().map(TcpStream::connect);
+        let socket = first_success(attempts.collect(), STAGGER).await;
+        let socket = socket.map_err(Self::first_error)?;
         socket.set_nodelay(true)?;
         Ok(socket)
     }

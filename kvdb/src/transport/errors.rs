@@ -5,8 +5,8 @@ use std::error::Error;
 use std::io;
 
 use kvdb_proto::discovery::{HANDSHAKE_HINT, address};
-use libp2p::Multiaddr;
 use libp2p::swarm::{ConnectionDenied, DialError, ListenError};
+use libp2p::{Multiaddr, TransportError};
 
 use super::gate::NotAllowed;
 
@@ -16,6 +16,8 @@ pub(super) const SOCKET: &str = "TCP: ";
 pub(super) const PROXY: &str = "HTTP proxy ";
 /// Marks errors of the TLS and WebSocket handshakes.
 pub(super) const WEBSOCKET: &str = "WebSocket: ";
+/// The error for a resolved address that no transport can dial. libp2p's resolver uses the same words.
+pub(super) const UNSUPPORTED: &str = "Unsupported resolved address";
 
 /// Wraps an error from before the handshake.
 pub(super) fn socket_failed(error: &dyn Error) -> io::Error {
@@ -66,10 +68,10 @@ fn explain_denied(cause: &ConnectionDenied) -> String {
     }
 }
 
-fn explain_transport(at: &Multiaddr, error: &dyn Error) -> String {
+fn explain_transport(at: &Multiaddr, error: &TransportError<io::Error>) -> String {
     let text = chain(error);
-    if !text.contains("Unsupported resolved address") {
-        // The DNS transport reports even a single error as a list.
+    if matches!(error, TransportError::Other(_)) && !text.contains(UNSUPPORTED) {
+        // libp2p's resolver reports even a single error as a list.
         text.replace("Multiple dial errors occurred:\n - ", "")
             .replace("\n - ", "; ")
     } else if address::is_quic(at) && address::is_dialable(at) {

@@ -1,6 +1,5 @@
 //! Builds the libp2p transport: TCP, QUIC, HTTP tunnels and relay circuits, with encryption, multiplexing and name resolution.
 
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,7 +12,7 @@ use libp2p::core::transport::Boxed;
 use libp2p::core::transport::timeout::TransportTimeout;
 use libp2p::core::upgrade;
 use libp2p::identity::Keypair;
-use libp2p::{PeerId, Transport as _, dns, noise, pnet, quic, relay, tcp, yamux};
+use libp2p::{PeerId, Transport as _, noise, pnet, quic, relay, tcp, yamux};
 
 use super::EventLoop;
 use super::coalescing::Yamux;
@@ -22,6 +21,7 @@ use super::errors::{handshake_failed, socket_failed};
 use super::fallback::Fallback;
 use super::handshakes::Handshakes;
 use super::muxer::SpawnedMuxer;
+use super::names::Resolving;
 use super::options::{DialOptions, NetworkKey};
 use super::ping::MAX_EDGE_SILENCE;
 use super::tunnels::{self, Route, Tunnels};
@@ -91,10 +91,7 @@ pub(super) fn build(
     let all = either(
         secure(circuits.boxed(), &noise, HANDSHAKE_TIMEOUT, event_loop),
         // Tunnels come before name resolution, because a proxy and TLS need the name.
-        either(
-            tunnels,
-            resolving(direct).map_err(|error| error.to_string())?,
-        ),
+        either(tunnels, Resolving::new(direct).boxed()),
     );
     Ok(Handshakes::new(all).boxed())
 }
@@ -149,18 +146,4 @@ where
 fn either(first: Stack, second: Stack) -> Stack {
     let both = first.or_transport(second);
     both.map(|either, _| either.into_inner()).boxed()
-}
-
-/// Adds name resolution, from the hosts file alone if the system has no name server.
-fn resolving(inner: Stack) -> io::Result<Stack> {
-    // A failed constructor drops the transport, so try it without one first.
-    let resolver = match dns::tokio::Transport::system(()) {
-        Ok(_) => dns::tokio::Transport::system(inner)?,
-        Err(error) => {
-            tracing::info!(%error, "no name server is configured");
-            let config = dns::ResolverConfig::from_name_servers(Vec::new());
-            dns::tokio::Transport::custom(inner, config, dns::ResolverOpts::default())
-        }
-    };
-    Ok(TransportTimeout::new(resolver, HANDSHAKE_TIMEOUT * 2).boxed())
 }

@@ -25,7 +25,7 @@ use super::websocket::{self, Socket, WebSocket};
 
 /// The timeout for each stage of a dial: the proxy's response, a direct connection, and the TLS and WebSocket handshakes together.
 const STEP_TIMEOUT: Duration = Duration::from_secs(8);
-/// The longest that a dial of this transport takes, excluding any wait for another proxy login. Even with libp2p's handshake added, a
+/// The longest that a dial of this transport takes, excluding a slow lookup and any wait for another proxy login. Even with libp2p's handshake added, a
 /// joining node has time left for a direct attempt.
 pub(super) const DIAL_TIMEOUT: Duration = STEP_TIMEOUT.saturating_mul(2);
 
@@ -157,13 +157,17 @@ async fn connect(
 }
 
 async fn direct(target: &Endpoint) -> io::Result<TcpStream> {
-    let socket = step(SOCKET, target.connect()).await?;
+    let records = target.resolve().await;
+    let records = records.map_err(|it| labelled(SOCKET, &it))?;
+    let socket = step(SOCKET, Endpoint::connect(records)).await?;
     Ok(with_timeouts(tcp::tokio::TcpStream(socket), KEEPALIVE).0)
 }
 
 async fn through(proxy: &Proxy, logins: &Logins, target: &Endpoint) -> io::Result<TcpStream> {
+    let label = |error| labelled(&format!("{PROXY}{}: ", proxy.endpoint), &error);
+    let records = proxy.endpoint.resolve().await.map_err(label)?;
     let tunnel = async {
-        let mut socket = proxy.endpoint.connect().await?;
+        let mut socket = Endpoint::connect(records).await?;
         proxy.tunnel(&mut socket, target).await?;
         Ok(with_keepalive(tcp::tokio::TcpStream(socket), KEEPALIVE).0)
     };
@@ -172,7 +176,7 @@ async fn through(proxy: &Proxy, logins: &Logins, target: &Endpoint) -> io::Resul
     } else {
         limited(tunnel).await
     };
-    outcome.map_err(|error| labelled(&format!("{PROXY}{}: ", proxy.endpoint), &error))
+    outcome.map_err(label)
 }
 
 /// Limits the time of one stage of a connection, and labels its error.

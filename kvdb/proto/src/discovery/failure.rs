@@ -7,6 +7,14 @@ use multiaddr::Multiaddr;
 pub const HANDSHAKE_HINT: &str = "if a responsive kvdb node runs there, the two nodes likely have different network keys (option `network_key`), or only one of them has one";
 /// Describes a connection that the peer closed right after the handshake.
 pub(crate) const REJECTED: &str = "the peer closed the connection immediately; check that it admits this node (fleet membership or option `allow`)";
+/// Begins the description of a failed lookup.
+pub(crate) const LOOKUP_FAILED: &str = "cannot resolve the host name";
+
+/// Describes a failed lookup.
+pub fn lookup_failure(name: &str, cause: &str) -> String {
+    let cause = cause.trim_start_matches("failed to lookup address information: ");
+    format!("{LOOKUP_FAILED} {}: {cause}", name.escape_default())
+}
 
 /// Why a peer or a relay cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

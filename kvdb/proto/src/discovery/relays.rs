@@ -10,7 +10,7 @@ use multihash::Multihash;
 
 use super::Timer;
 use super::address::{circuit, is_dialable, is_relayed};
-use super::failure::DialCause;
+use super::failure::{DialCause, LOOKUP_FAILED};
 use super::reach::first_hop;
 use crate::moment::Moment;
 
@@ -135,15 +135,20 @@ impl RelayStatus {
         let cause = cause
             .split_once("; ")
             .map_or(cause.as_str(), |(cause, _)| cause);
+        let location = &self.address.location;
+        if cause.starts_with(LOOKUP_FAILED) {
+            return Some(format!(
+                "cannot use the relay at {location}: {cause}; check this host's network and name server"
+            ));
+        }
         let ticket = if self.is_own {
             ""
         } else {
             ", or subscribe with a new ticket"
         };
         Some(format!(
-            "cannot use the relay at {}: {cause}; check that `kvdb relay` runs there and that its port is open. \
-             If it prints another address now, give that whole line to --relay{ticket}",
-            self.address.location
+            "cannot use the relay at {location}: {cause}; check that `kvdb relay` runs there and that its port is open. \
+             If it prints another address now, give that whole line to --relay{ticket}"
         ))
     }
 }

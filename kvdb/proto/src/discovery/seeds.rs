@@ -7,6 +7,7 @@ use crdt::Backoff;
 use multiaddr::Multiaddr;
 
 use super::demand::{DEMAND_GAP, Demand};
+use super::failure::lookup_failure;
 use super::limits::MAX_SEED_RECORDS;
 use super::{Action, DialFailure, Timer, address};
 use crate::ids::peer_in;
@@ -69,7 +70,7 @@ impl Seeds {
         }
         let error = result.err();
         let error = error.as_deref().unwrap_or("no record of this IP version");
-        let cause = format!("cannot resolve the host name: {error}");
+        let cause = lookup_failure(&address::host_name(name).unwrap_or_default(), error);
         if seed.error.as_ref() != Some(&cause) {
             tracing::warn!(address = %name, cause, "cannot connect; retrying indefinitely");
         }

@@ -11,8 +11,10 @@ use super::conditions::Conditions;
 use super::lag::{Lag, blocks_beyond};
 use super::subscriptions::Absences;
 use super::{
-    Findings, Health, NetworkSample, PeerHealth, PeerSample, Reason, ReplicaPair, Sample, Subject,
+    Fault, Findings, Health, NetworkSample, PeerHealth, PeerSample, Reason, ReplicaPair, Sample,
+    Subject,
 };
+use crate::discovery::failure::LOOKUP_FAILED;
 use crate::limits::{HEALTH_INTERVAL, MAX_HEALTH_INTERVAL, SYNC_STALL_TIMEOUT};
 use crate::moment::Moment;
 
@@ -350,7 +352,14 @@ fn check_node(
                 .iter()
                 .any(|(id, member)| member.reachable && is_connected(id))
     } else if network.edge_replica {
-        // An edge replica's follower reports whether any member responds, so no check is needed here.
+        // An edge replica's follower reports whether any member responds, but does not know why none does.
+        let mut faults = network.peers.values().filter_map(|it| it.fault.as_ref());
+        if let Some(Fault { cause, .. }) = faults.find(|it| it.cause.contains(LOOKUP_FAILED)) {
+            let message = format!(
+                "no member responds, so this replica keeps its writes until one does: {cause}; if that is unexpected, check this host's network and name server"
+            );
+            findings.reword(Reason::Offline, Subject::default(), message);
+        }
         false
     } else if connected().next().is_none() {
         let mut peers = network.peers.iter();

@@ -1,7 +1,6 @@
 //! Runs the discovery machine and executes its actions.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, ToSocketAddrs as _};
 
 use crdt::DatabaseId;
 use kvdb_proto::discovery::{Action, Event, Route, address};
@@ -12,6 +11,7 @@ use libp2p::swarm::dial_opts::PeerCondition;
 use libp2p::{Multiaddr, PeerId};
 
 use super::{Done, Driver};
+use crate::transport::names::lookup;
 use crate::transport::routing::Routing;
 use crate::transport::swarm::Neighbour;
 
@@ -103,25 +103,11 @@ impl<B: Backend> Driver<B> {
         }
     }
 
-    /// Resolves a seed on a detached thread. At shutdown, the runtime would wait for a blocking task that hangs on a name server.
-    fn resolve(&mut self, seed: Multiaddr) {
-        let done = self.tasks.done.clone();
-        let name = seed.clone();
-        let thread = std::thread::Builder::new().name("kvdb-resolve".to_owned());
-        let started = thread.spawn(move || {
-            let result = lookup(&name);
-            drop(done.blocking_send(Done::Discovery(Event::Resolved(name, result))));
+    fn resolve(&self, seed: Multiaddr) {
+        self.tasks.spawn(async move {
+            let found = lookup(address::host_name(&seed).unwrap_or_default()).await;
+            let found = found.map(BTreeSet::from_iter).map_err(|it| it.to_string());
+            Done::Discovery(Event::Resolved(seed, found))
         });
-        if let Err(error) = started {
-            self.discover(Event::Resolved(seed, Err(error.to_string())));
-        }
     }
-}
-
-/// Asks the system's resolver, which follows changes to its configuration.
-fn lookup(seed: &Multiaddr) -> Result<BTreeSet<IpAddr>, String> {
-    let host = address::host_name(seed).unwrap_or_default();
-    let found = (host, 0).to_socket_addrs();
-    let found = found.map_err(|error| error.to_string())?;
-    Ok(found.map(|socket| socket.ip()).collect())
 }
