@@ -4,15 +4,34 @@ use std::path::Path;
 
 use kvdb::{DialOptions, Proxy};
 
+use super::bootstrap::Mode;
 use super::faults::Faults;
 use super::resolve::HIDDEN;
 use super::schema::P2p;
 
-/// `HTTPS_PROXY` is often set for other programs, and must not cut off a node that works without it. Only an edge replica
-/// therefore uses it, and falls back to direct connections.
+/// How a node uses `HTTPS_PROXY`. The variable is often set for other programs, and must not cut off a node that works without it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum InheritedProxy {
+    Ignored,
+    /// An edge replica stays at its site, and dials directly if the proxy fails.
+    First,
+    /// A peer moves between networks, and prefers direct connections, which allow QUIC and hole punching.
+    Last,
+}
+
+impl InheritedProxy {
+    pub(super) fn of(mode: Mode, is_replica: bool) -> Self {
+        match mode {
+            _ if is_replica => Self::First,
+            Mode::Peer => Self::Last,
+            _ => Self::Ignored,
+        }
+    }
+}
+
 pub(super) fn resolve(
     p2p: &P2p,
-    is_replica: bool,
+    inherited: InheritedProxy,
     environment: impl Fn(&str) -> Option<String>,
     faults: &mut Faults,
     warnings: &mut Vec<String>,
@@ -28,7 +47,7 @@ pub(super) fn resolve(
             .map_err(|error| faults.add(&p2p.proxy, HIDDEN, error))
             .ok(),
         None => variable("HTTPS_PROXY")
-            .filter(|_| is_replica)
+            .filter(|_| inherited != InheritedProxy::Ignored)
             .and_then(|url| {
                 Proxy::from_url(&url)
                     .map_err(|error| warnings.push(format!("ignoring HTTPS_PROXY: {error}")))
@@ -36,7 +55,11 @@ pub(super) fn resolve(
             }),
     };
     if let Some(proxy) = &mut options.proxy {
-        proxy.direct_fallback = p2p.proxy.given.is_none();
+        match inherited {
+            _ if p2p.proxy.given.is_some() => {}
+            InheritedProxy::Last => proxy.make_last_resort(),
+            _ => proxy.direct_fallback = true,
+        }
         let inherited = || {
             Some(
                 variable("NO_PROXY")?
@@ -97,11 +120,12 @@ fn trust_inherited(
 
 #[cfg(test)]
 mod tests {
+    use super::InheritedProxy::{First, Ignored, Last};
     use super::*;
     use crate::config::Settings;
 
     /// The proxy with its options, followed by warnings and errors.
-    fn outcome(p2p: &str, is_replica: bool, environment: &[(&str, &str)]) -> String {
+    fn outcome(p2p: &str, inherited: InheritedProxy, environment: &[(&str, &str)]) -> String {
         let settings = Settings::parse(&format!("[p2p]\n{p2p}"), Path::new("")).unwrap();
         let variable = |name: &str| {
             Some(
@@ -114,7 +138,7 @@ mod tests {
         };
         let mut faults = Faults::default();
         let mut notes = Vec::new();
-        let proxy = resolve(&settings.p2p, is_replica, variable, &mut faults, &mut notes).proxy;
+        let proxy = resolve(&settings.p2p, inherited, variable, &mut faults, &mut notes).proxy;
         notes.extend(faults.finish().err().map(|error| error.to_string()));
         let proxy =
             proxy.map(|proxy| format!("{proxy:?} {:?} {}", proxy.bypass, proxy.direct_fallback));
@@ -122,20 +146,26 @@ mod tests {
     }
 
     #[test]
-    fn only_replicas_inherit_the_proxy_and_settings_override_it() {
+    fn only_replicas_and_peers_inherit_the_proxy_and_settings_override_it() {
         let environment = [
             ("HTTPS_PROXY", ""),
             ("https_proxy", "a:1"),
             ("NO_PROXY", "x,y"),
         ];
-        for (p2p, is_replica, expected) in [
-            ("", false, ""),
-            ("", true, r#"Proxy(a:1, ..) ["x", "y"] true"#),
-            ("proxy = ''", true, ""),
-            ("proxy = 'b:2'", false, r#"Proxy(b:2, ..) ["x", "y"] false"#),
-            ("no_proxy = ['z']", true, r#"Proxy(a:1, ..) ["z"] true"#),
+        for (p2p, inherited, expected) in [
+            ("", Ignored, ""),
+            ("", First, r#"Proxy(a:1, ..) ["x", "y"] true"#),
+            ("", Last, r#"Proxy(a:1, ..) ["x", "y"] false"#),
+            ("proxy = ''", Last, ""),
+            ("proxy = ''", First, ""),
+            (
+                "proxy = 'b:2'",
+                Ignored,
+                r#"Proxy(b:2, ..) ["x", "y"] false"#,
+            ),
+            ("no_proxy = ['z']", First, r#"Proxy(a:1, ..) ["z"] true"#),
         ] {
-            assert_eq!(outcome(p2p, is_replica, &environment), expected, "{p2p}");
+            assert_eq!(outcome(p2p, inherited, &environment), expected, "{p2p}");
         }
     }
 
@@ -146,7 +176,7 @@ mod tests {
             ("SSL_CERT_FILE", "missing", "No such file"),
             ("SSL_CERT_DIR", "missing", "No such file"),
         ] {
-            let text = outcome("", true, &[(name, path)]);
+            let text = outcome("", First, &[(name, path)]);
             assert!(
                 text.starts_with(&format!("ignoring {name} {path}: {expected}")),
                 "{text}"
@@ -158,21 +188,21 @@ mod tests {
     fn invalid_values_are_reported_without_credentials() {
         let environment = [("HTTPS_PROXY", "socks5://till:secret@a")];
         let not_pem = concat!("ca_file = '", env!("CARGO_MANIFEST_DIR"), "/Cargo.toml'");
-        for (p2p, is_replica, expected) in [
-            ("", true, "ignoring HTTPS_PROXY: invalid proxy URL (only"),
+        for (p2p, inherited, expected) in [
+            ("", First, "ignoring HTTPS_PROXY: invalid proxy URL (only"),
             (
                 "proxy = 'till:secret@a:b'",
-                false,
+                Ignored,
                 "p2p.proxy = (hidden): invalid proxy URL",
             ),
             (
                 "ca_file = 'missing'",
-                false,
+                Ignored,
                 "p2p.ca_file = missing: cannot be read",
             ),
-            (not_pem, false, "expected the PEM certificates"),
+            (not_pem, Ignored, "expected the PEM certificates"),
         ] {
-            let text = outcome(p2p, is_replica, &environment);
+            let text = outcome(p2p, inherited, &environment);
             assert!(
                 text.contains(expected) && !text.contains("secret"),
                 "{text}"

@@ -113,8 +113,9 @@ impl Settings {
         }
         let variable = |name: &str| std::env::var(name).ok();
         let replica = bootstrap::is_replica(bootstrap.as_ref(), &node.data_dir);
+        let inherited = dial::InheritedProxy::of(mode, replica);
         let config = DaemonConfig {
-            dial: dial::resolve(&self.p2p, replica, variable, &mut faults, &mut warnings),
+            dial: dial::resolve(&self.p2p, inherited, variable, &mut faults, &mut warnings),
             send_interval: Duration::from_secs(faults.number(&self.p2p.send_interval_seconds)),
             tls: super::tls::resolve(&self.http, &mut faults, &mut warnings),
             allowed_origins: faults.parse_all(&self.http.allowed_origins, WANTED_ORIGIN),

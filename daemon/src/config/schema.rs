@@ -102,8 +102,9 @@ settings! {
         /// For a node behind port forwarding or in a container.
         advertise: Vec<String>, default(Vec::new()), value_name("MULTIADDR,...");
         /// HTTP proxy for dialling peers; avoid the flag if the URL has a password.
-        /// If unset, an edge replica uses HTTPS_PROXY and dials directly when that proxy fails; other nodes
-        /// ignore the variable. "" disables the proxy. Loopback and private IP addresses are always direct.
+        /// If unset, an edge replica uses HTTPS_PROXY and dials directly when that proxy fails, and `kvdb peer` uses it
+        /// when a direct dial fails. Other nodes ignore the variable. "" disables the proxy.
+        /// Loopback and private IP addresses are always direct.
         proxy: String, secret(), value_name("URL"), example(r#""http://user:password@proxy.example.com:3128""#);
         /// Domains, IP addresses and CIDR ranges to dial without the proxy.
         /// Defaults to NO_PROXY.

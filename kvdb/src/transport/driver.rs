@@ -106,9 +106,13 @@ pub(crate) fn spawn_with<B: Backend, N: EventSource>(
         .bootstrap
         .iter()
         .filter(|seed| peer_in(seed) != Some(me));
-    let (dns_seeds, bootstrap) = seeds
-        .cloned()
-        .partition(|seed| address::host_name(seed).is_some() && !dial.tunnels(seed));
+    // A seed's name is resolved here unless the first attempt needs it, and is also dialled as it is if any attempt does.
+    let first_choice = dial.first_choice();
+    let names = seeds.clone().filter(|it| address::host_name(it).is_some());
+    let dns_seeds = names.filter(|it| !first_choice.tunnels(it)).cloned();
+    let dns_seeds = dns_seeds.collect();
+    let bootstrap = seeds.filter(|seed| address::host_name(seed).is_none() || dial.tunnels(seed));
+    let bootstrap = bootstrap.cloned().collect();
     let (commands, command_queue) = mpsc::channel(64);
     // Assume that this node is behind until a bootstrap peer shows otherwise.
     let behind_at = (!options.bootstrap.is_empty()).then(Instant::now);

@@ -85,7 +85,7 @@ impl<O> Shared<O> {
     }
 }
 
-fn name_proxy(proxy: &Proxy, address: &Multiaddr, cause: String) -> String {
+pub(super) fn name_proxy(proxy: &Proxy, address: &Multiaddr, cause: String) -> String {
     if cause.contains(PROXY) {
         return cause;
     }

@@ -2,6 +2,7 @@
 
 mod app_streams;
 mod coalescing;
+mod detour;
 mod driver;
 mod endpoint;
 mod errors;

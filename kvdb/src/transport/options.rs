@@ -143,6 +143,13 @@ impl DialOptions {
         Ok(())
     }
 
+    /// The options of a dial's first attempt.
+    pub(super) fn first_choice(&self) -> Self {
+        let mut first = self.clone();
+        first.proxy.take_if(|it| it.is_last_resort);
+        first
+    }
+
     pub(super) fn proxy_for(&self, target: &Endpoint) -> Option<&Proxy> {
         self.proxy.as_ref().filter(|proxy| proxy.covers(target))
     }

@@ -37,6 +37,8 @@ pub struct Proxy {
     /// `user:password`, in base64.
     credentials: Option<String>,
     covers_local: bool,
+    /// See [`Self::make_last_resort`].
+    pub(super) is_last_resort: bool,
 }
 
 impl Proxy {
@@ -68,6 +70,7 @@ impl Proxy {
             endpoint: Endpoint::new(host, url.port().unwrap_or(80)),
             credentials: (credentials != ":").then(encode),
             covers_local: false,
+            is_last_resort: false,
         })
     }
 
@@ -117,6 +120,12 @@ impl Proxy {
             _ => "check that the peer runs and that the proxy can resolve and reach it",
         };
         Err(io::Error::other(explain(advice)))
+    }
+
+    /// Makes a node dial directly first, and use the proxy only if that fails or stays silent.
+    #[doc(hidden, alias = "internal")]
+    pub fn make_last_resort(&mut self) {
+        self.is_last_resort = true;
     }
 
     /// Makes a node dial even local addresses through the proxy, so that a test cluster controls all its links.

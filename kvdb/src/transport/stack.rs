@@ -16,6 +16,7 @@ use libp2p::{PeerId, Transport as _, noise, pnet, quic, relay, tcp, yamux};
 
 use super::EventLoop;
 use super::coalescing::Yamux;
+use super::detour::Detour;
 use super::endpoint::with_timeouts;
 use super::errors::{handshake_failed, socket_failed};
 use super::fallback::Fallback;
@@ -64,13 +65,15 @@ pub(super) fn build(
         tracing::info!("a network key is set: TCP only, QUIC is off");
     }
     let mut direct = private(tcp.boxed(), key, &noise, HANDSHAKE_TIMEOUT, event_loop);
-    let dial = Arc::new(dial);
-    let timeout = tunnels::DIAL_TIMEOUT + HANDSHAKE_TIMEOUT;
-    let [proxied, unproxied] = [Route::Proxy(Arc::default()), Route::Direct].map(|route| {
-        let sockets = Tunnels::new(Arc::clone(&dial), route).boxed();
+    let tunnels = |dial: &Arc<DialOptions>, route| {
+        let sockets = Tunnels::new(Arc::clone(dial), route).boxed();
+        let timeout = tunnels::DIAL_TIMEOUT + HANDSHAKE_TIMEOUT;
         private(sockets, key, &noise, timeout, event_loop)
-    });
-    let tunnels = Fallback::new(dial, proxied, unproxied).boxed();
+    };
+    let first = Arc::new(dial.first_choice());
+    let proxied = tunnels(&first, Route::Proxy(Arc::default()));
+    let unproxied = tunnels(&first, Route::Direct);
+    let http = Fallback::new(first, proxied, unproxied).boxed();
     if key.is_none() {
         let mut config = quic::Config::new(identity);
         if is_standalone {
@@ -87,12 +90,21 @@ pub(super) fn build(
             .map(|(peer, connection), _| (peer, StreamMuxerBox::new(connection)));
         direct = either(quic.boxed(), direct);
     }
+    // Tunnels come before name resolution, because a proxy and TLS need the name.
+    let mut direct = either(http, Resolving::new(direct).boxed());
+    if dial.proxy.as_ref().is_some_and(|it| it.is_last_resort) {
+        let options = Arc::new(dial);
+        let proxied = tunnels(&options, Route::Proxy(Arc::default()));
+        let detour = Detour {
+            options,
+            direct,
+            proxied,
+        };
+        direct = detour.boxed();
+    }
     // Both legs of a circuit are direct connections, so the network key covers it.
-    let all = either(
-        secure(circuits.boxed(), &noise, HANDSHAKE_TIMEOUT, event_loop),
-        // Tunnels come before name resolution, because a proxy and TLS need the name.
-        either(tunnels, Resolving::new(direct).boxed()),
-    );
+    let circuits = secure(circuits.boxed(), &noise, HANDSHAKE_TIMEOUT, event_loop);
+    let all = either(circuits, direct);
     Ok(Handshakes::new(all).boxed())
 }
 
