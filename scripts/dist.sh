@@ -35,12 +35,13 @@ cd "$work"
 # Writes standard input to a file.
 put() { install -D -m 0644 /dev/stdin "$1"; }
 
-# Writes both units below $1, for a binary in $2. The peer's is derived from the fleet's, so that they have one sandbox.
+# Writes the units below $1, for a binary in $2. All are derived from the fleet's, so that they have one sandbox.
 units() {
   local directory=$1/lib/systemd/system
   sed "s|/usr/bin/kvdb|$2/kvdb|" "$repo/packaging/kvdb.service" | put "$directory/kvdb.service"
   sed -E 's/^(Description=).*/\1kvdb standalone peer/; s/(kvdb[ -])up/\1peer/; s/kvdb\.toml/peer.toml/; s/^StateDirectory=.*/&-peer/' \
     "$directory/kvdb.service" | put "$directory/kvdb-peer.service"
+  sed -E -f "$repo/packaging/relay.sed" "$directory/kvdb.service" | put "$directory/kvdb-relay.service"
 }
 
 # Writes the user unit below $1, for a binary in $2.

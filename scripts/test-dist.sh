@@ -141,6 +141,16 @@ await grep READY=1 notifications
 "${as_user[@]}" sh -ec "$(setting ExecReload | head -n 1)"
 stop_service
 
+unit=/lib/systemd/system/kvdb-relay.service
+systemd-analyze verify --man=no --recursive-errors=no $unit
+env -i -C / OPTIONS='--host relay.test' setpriv --reuid "$(setting User)" --regid kvdb --clear-groups --no-new-privs \
+  sh -c "exec $(setting ExecStart)" >service.log 2>&1 &
+service=$!
+await grep '^/dns/relay.test/tcp/7071/' service.log
+kill "$service"
+wait "$service"
+[ -s "/var/lib/$(setting StateDirectory)/relay/identity.key" ]
+
 dpkg --purge kvdb
 for path in /usr/bin/kvdb /etc/kvdb $unit; do [ ! -e "$path" ]; done
 [ -s /var/lib/kvdb/identity.key ]
@@ -149,6 +159,6 @@ tar -xf kvdb-*.tar.gz -C /usr/local --strip-components=1 --no-overwrite-dir
 /usr/local/bin/kvdb --version
 has_notices /usr/local/share/doc/kvdb
 has_manual /usr/local/share/doc/kvdb
-systemd-analyze verify --man=no --recursive-errors=no /usr/local/lib/systemd/system/kvdb{,-peer}.service
 systemd-analyze verify --man=no --recursive-errors=no /usr/local/lib/systemd/user/kvdb-peer.service
+systemd-analyze verify --man=no --recursive-errors=no /usr/local/lib/systemd/system/kvdb{,-peer,-relay}.service
 echo 'ok: the wheel, the Debian package and the tarball install and run'

@@ -63,9 +63,19 @@ pub(super) fn run(args: &RelayArgs) -> Result<(), Failure> {
     let served = runtime()?.block_on(async {
         let mut stops = StopRequests::listen(false).map_err(Failure::retry)?;
         // A peer on this machine must have another identity.
-        let relay = open_relay(&directory.join("relay"), &sockets, args.host.as_deref()).await;
+        let directory = directory.join("relay");
+        let relay = tokio::select! {
+            relay = open_relay(&directory, &sockets, args.host.as_deref()) => relay,
+            () = stops.next() => return Ok(()),
+        };
         let relay = relay.map_err(|error| not_started(&error.into()))?;
         print_bytes(format!("{}\n", relay.address.with_secret()).as_bytes())?;
+        if let Some(address) = &relay.ipv6_address {
+            note(format!(
+                "a peer without IPv4 needs this address in --relay: {}",
+                address.with_secret()
+            ));
+        }
         if is_terminal() {
             note("next, on one peer: kvdb peer --relay ADDRESS");
         }

@@ -36,6 +36,7 @@ use super::{
 
 /// The relay's pings only detect vanished nodes, so they can be rare. The nodes ping more often.
 const PING_INTERVAL: Duration = Duration::from_secs(300);
+const ADDRESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Presents the secret; `None` unless the relay accepts it.
 pub(super) async fn log_in(links: &Links, relay: &RelayAddress) -> Option<()> {
@@ -74,6 +75,8 @@ struct Client {
 pub struct RelayServer {
     /// The address, including the secret, that nodes need to use this relay.
     pub address: RelayAddress,
+    /// The same for nodes without IPv4, if `address` is an IPv4 address and this host also has a public IPv6 address.
+    pub ipv6_address: Option<RelayAddress>,
     swarm: Swarm<Behaviour>,
     keeper: Keeper,
     clients: BTreeMap<PeerId, Client>,
@@ -112,15 +115,15 @@ impl RelayServer {
                     cause: chain(&error),
                 })?;
         }
-        // The first event has the port, which the system may have chosen.
-        drop(timeout(HANDSHAKE_TIMEOUT, swarm.next()).await);
-        let bound = swarm.listeners().next();
-        let location = bound
-            .and_then(|it| location(it, &options.listen, host))
-            .ok_or_else(|| NetworkError::Setup {
-                cause: "this host has no address; connect it to a network, or give --host"
-                    .to_owned(),
-            })?;
+        // A listen address has the port, which the system may have chosen. Connections can arrive before it.
+        let mut early = Vec::new();
+        let bound = loop {
+            match swarm.select_next_some().await {
+                SwarmEvent::NewListenAddr { address, .. } => break address,
+                event => early.push(event),
+            }
+        };
+        let (location, others) = await_locations(&bound, &options.listen, host).await;
         check_advertised(std::slice::from_ref(&location))?;
         if !is_public(&location) {
             tracing::warn!(%location, "the address is not public; for peers on other networks, forward the port and give --host");
@@ -131,13 +134,24 @@ impl RelayServer {
             location,
             secret,
         };
-        Ok(Self {
+        let is_ipv6 = |location: &Multiaddr| ip(location).is_some_and(|it| it.is_ipv6());
+        let ipv6 = others.into_iter().find(|it| is_ipv6(it) && is_public(it));
+        let ipv6 = ipv6.filter(|_| !is_ipv6(&address.location));
+        let mut server = Self {
+            ipv6_address: ipv6.map(|location| RelayAddress {
+                location,
+                ..address.clone()
+            }),
             address,
             swarm,
             keeper,
             clients: BTreeMap::new(),
             started: Instant::now(),
-        })
+        };
+        for event in &early {
+            server.track(event);
+        }
+        Ok(server)
     }
 
     /// Serves until it is dropped.
@@ -290,13 +304,31 @@ fn swarm(identity: &Keypair, keeper: &Keeper) -> Result<Swarm<Behaviour>, String
     Ok(Swarm::new(transport, behaviour, me, config))
 }
 
-/// The port of `bound`, at the given host or else at the best address that is listened on.
-fn location(bound: &Multiaddr, listen: &[Multiaddr], host: Option<&str>) -> Option<Multiaddr> {
+/// The best of [`locations`], and the others. Waits for one, because a service may start before the network.
+async fn await_locations(
+    bound: &Multiaddr,
+    listen: &[Multiaddr],
+    host: Option<&str>,
+) -> (Multiaddr, Vec<Multiaddr>) {
+    let mut has_warned = false;
+    loop {
+        let mut all = locations(bound, listen, host).into_iter();
+        if let Some(best) = all.next() {
+            return (best, all.collect());
+        }
+        if !std::mem::replace(&mut has_warned, true) {
+            tracing::warn!("waiting for a network address; connect this host, or give --host");
+        }
+        tokio::time::sleep(ADDRESS_POLL_INTERVAL).await;
+    }
+}
+
+/// The port of `bound`, at the given host or else at the addresses that are listened on, best first.
+fn locations(bound: &Multiaddr, listen: &[Multiaddr], host: Option<&str>) -> Vec<Multiaddr> {
     let at = |host| bound.replace(0, |_| Some(host));
     if let Some(host) = host {
-        return at(host
-            .parse::<IpAddr>()
-            .map_or(Protocol::Dns(host.into()), Protocol::from));
+        let ip = host.parse::<IpAddr>();
+        return Vec::from_iter(at(ip.map_or(Protocol::Dns(host.into()), Protocol::from)));
     }
     let wildcards: Vec<_> = listen
         .iter()
@@ -304,14 +336,16 @@ fn location(bound: &Multiaddr, listen: &[Multiaddr], host: Option<&str>) -> Opti
         .filter(IpAddr::is_unspecified)
         .collect();
     if wildcards.is_empty() {
-        return Some(bound.clone());
+        return vec![bound.clone()];
     }
-    let network = interfaces::read()?;
+    let network = interfaces::read().unwrap_or_default();
     let own = network
         .addresses
         .keys()
         .filter(|ip| wildcards.iter().any(|any| any.is_ipv4() == ip.is_ipv4()));
     let mut all: Vec<_> = own.filter_map(|ip| at((*ip).into())).collect();
     network.sort(&mut all);
-    ranked(&all).into_iter().min_by_key(|it| !is_public(it))
+    let mut all = ranked(&all);
+    all.sort_by_key(|it| !is_public(it));
+    all
 }
