@@ -234,7 +234,18 @@ pub(crate) async fn peers(caller: &Caller) -> Result<api::PeersResponse, Problem
     let names = service.databases().names_of(ids).await?;
     let peers = peers.into_iter().map(|one| {
         let path = service.node.path_to(&one.peer).map(|it| it.to_string());
-        api::ConnectedPeer::new(peer(&names, one), path.as_deref())
+        let mut connected = api::ConnectedPeer::new(peer(&names, one), path.as_deref());
+        // The first address stands for the peer, and may be a circuit that a direct connection has replaced.
+        let addresses = &mut connected.peer.addresses;
+        if let Some(path) = connected.path.as_ref().filter(|it| it.kind == "direct")
+            && addresses
+                .first()
+                .is_some_and(|it| it.contains("/p2p-circuit"))
+        {
+            addresses.retain(|it| *it != path.address);
+            addresses.insert(0, path.address.clone());
+        }
+        connected
     });
     Ok(peers.collect())
 }

@@ -15,6 +15,9 @@ use libp2p::{Multiaddr, PeerId, Swarm, relay};
 
 use super::{Behaviour, Gate, Lan, NEVER};
 
+/// A reservation ends with its connection. Its holder compares the expiry with its own clock, so that must lie beyond any clock's error.
+const RESERVATION: Duration = Duration::from_secs(100 * 365 * 86_400);
+
 /// The relay service. libp2p's defaults suit a public relay, and end a circuit after 2 minutes or 128 KiB.
 pub(in crate::transport) fn relay_config(
     may_reserve: impl Fn(&PeerId) -> bool + Send + 'static,
@@ -23,7 +26,7 @@ pub(in crate::transport) fn relay_config(
     relay::Config {
         max_reservations: 2 * MAX_CONNECTIONS as usize,
         max_reservations_per_peer: 2,
-        reservation_duration: Duration::from_secs(3_600),
+        reservation_duration: RESERVATION,
         reservation_rate_limiters: vec![Box::new(move |peer, _: &Multiaddr, _| may_reserve(&peer))],
         max_circuits: MAX_CIRCUITS,
         max_circuits_per_peer: MAX_CIRCUITS_PER_PEER,
