@@ -223,8 +223,7 @@ impl HealthTask {
                         .add(Reason::SeedUnreachable, || (subject, message));
                 }
             }
-            if let Some(cause) = net.upnp_failure() {
-                let message = format!("cannot map a port by UPnP: {cause}");
+            if let Some(message) = net.upnp_problem() {
                 sample.findings.add_node(Reason::SeedUnreachable, message);
             }
             let probes = self.monitor.take_probes(self.started.elapsed());

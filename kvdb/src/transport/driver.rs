@@ -510,7 +510,9 @@ impl<B: Backend> Driver<B> {
             Output::Link(peer, epoch) => {
                 if let Some(stream) = self.arriving.take() {
                     self.links.insert(peer, self.link(stream, peer, epoch));
-                    self.shared.lock().new_stream.notify_one();
+                    let mut shared = self.shared.lock();
+                    shared.new_stream.notify_one();
+                    shared.upnp.peer_connected();
                 }
             }
             Output::Unlink(peer) => drop(self.links.remove(&peer)),
@@ -664,7 +666,7 @@ impl<B: Backend> Driver<B> {
             Event::Discovery(event) => self.discover(event),
             Event::Change(change) => self.apply(change),
             Event::Nearby(neighbour) => self.nearby(neighbour),
-            Event::Upnp(failure) => self.shared.lock().upnp_failure = failure,
+            Event::Upnp(mapped) => self.shared.lock().upnp.update(&mapped),
             Event::Announced(addresses) => self.shared.lock().announced = addresses,
             Event::Identified {
                 peer,
@@ -871,6 +873,7 @@ impl<B: Backend> Driver<B> {
             }
         };
         let _ = tokio::time::timeout(Moment::from_millis(500), farewell).await;
+        self.network.leave_lan().await;
         let mut shared = self.shared.lock();
         shared.listen.clear();
         shared.announced.clear();

@@ -23,6 +23,7 @@ use tokio::sync::{Notify, broadcast, mpsc, oneshot};
 
 use super::app_streams::Streams;
 use super::gate::{GateControl, ProbeReply};
+use super::swarm::UpnpStatus;
 
 /// Why a dial did not lead to a connection.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -53,7 +54,7 @@ pub(super) struct Shared {
     pub(super) listen: Vec<Multiaddr>,
     pub(super) announced: Vec<Multiaddr>,
     pub(super) relays: Vec<RelayStatus>,
-    pub(super) upnp_failure: Option<&'static str>,
+    pub(super) upnp: UpnpStatus,
     pub(super) paths: BTreeMap<PeerId, Multiaddr>,
     pub(super) dial_failures: Vec<DialFailure>,
     /// Signalled when `peers` may have new addresses.

@@ -81,8 +81,11 @@ impl NetHandle {
             .await?
     }
 
-    pub(crate) fn upnp_failure(&self) -> Option<&'static str> {
-        self.shared.lock().upnp_failure
+    pub(crate) fn upnp_problem(&self) -> Option<String> {
+        let shared = self.shared.lock();
+        let has_relay = shared.relays.iter().any(|it| it.state == RelayState::Ready);
+        let misses_peers = shared.peers.is_empty() && !shared.dial_failures.is_empty();
+        shared.upnp.problem(misses_peers && !has_relay)
     }
 
     pub(crate) fn relays(&self) -> Vec<RelayStatus> {

@@ -58,6 +58,7 @@ use on_wake::OnWake;
 use paths::Paths;
 pub(super) use presence::relay_config;
 use presence::{Presence, direct_listeners, offer_quic};
+pub(super) use upnp::{Mapped, UpnpStatus};
 
 /// The protocol family, for identify.
 pub(super) const FAMILY: &str = "kvdb/1";
@@ -125,8 +126,8 @@ pub(super) enum Event {
     ListenEnded(Multiaddr, Option<String>),
     /// This node's announced addresses changed.
     Announced(Vec<Multiaddr>),
-    /// Why UPnP fails now, if it does.
-    Upnp(Option<&'static str>),
+    /// The port mappings have changed.
+    Upnp(Mapped),
     /// A peer reported its software version. The preceding event passed its addresses to discovery.
     Identified {
         peer: PeerId,
@@ -344,8 +345,8 @@ impl Network {
             LanEvent::Found(neighbour) => self.events.push_back(Event::Nearby(neighbour)),
             LanEvent::Expired(lost) => self.events.push_back(Input::Lost(lost).into()),
             LanEvent::Mapped => {
-                self.events
-                    .push_back(Event::Upnp(self.lan.mapped.borrow().failure));
+                let mapped = self.lan.mapped.borrow().clone();
+                self.events.push_back(Event::Upnp(mapped));
                 self.announce();
             }
             LanEvent::Moved => {
@@ -359,6 +360,11 @@ impl Network {
                 self.events.push_back(Event::Change(Change::Network));
             }
         }
+    }
+
+    /// See [`Lan::close`].
+    pub(super) async fn leave_lan(&mut self) {
+        self.lan.close().await;
     }
 
     /// See [`Lan::track`].

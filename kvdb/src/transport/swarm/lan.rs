@@ -10,12 +10,15 @@ use kvdb_proto::internal::HostNetwork;
 use kvdb_proto::replication::limits::MAX_FOUND_ADDRESSES;
 use libp2p::{Multiaddr, PeerId};
 use tokio::sync::{mpsc, watch};
-use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep_until};
+use tokio::task::{JoinHandle, JoinSet};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use super::mdns::{self, Neighbour};
 use super::upnp;
 use crate::transport::{NetworkOptions, interfaces};
+
+/// How long a node that stops waits for the router to remove its mappings.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) enum LanEvent {
     /// [`Lan::host`] has changed.
@@ -36,6 +39,7 @@ pub(super) struct Lan {
     mdns: Option<JoinSet<()>>,
     /// The listen addresses for UPnP to map.
     mapping: watch::Sender<Vec<Multiaddr>>,
+    upnp: Option<JoinHandle<()>>,
     found: mpsc::Receiver<Neighbour>,
     expiry: HashMap<(PeerId, Multiaddr), Instant>,
 }
@@ -54,9 +58,7 @@ impl Lan {
         drop(changes);
         let (mapping, local) = watch::channel(Vec::new());
         let (results, mapped) = watch::channel(upnp::Mapped::default());
-        if discovery.upnp {
-            crate::task::spawn(upnp::run(local, results));
-        }
+        let upnp = discovery.upnp.then(|| upnp::run(local, results));
         Self {
             me,
             is_followed: host.has_changed().is_ok(),
@@ -64,6 +66,7 @@ impl Lan {
             mapped,
             mdns: options.mdns.then(JoinSet::new),
             mapping,
+            upnp: upnp.map(crate::task::spawn),
             found: mpsc::channel(1).1,
             expiry: HashMap::new(),
         }
@@ -98,7 +101,7 @@ impl Lan {
                 }
             }
         }
-        // libp2p searches for a UPnP gateway along the default route, so map only that route's private IPv4 address.
+        // The router is on the default route, so map only that route's private IPv4 address.
         let behind_nat = host
             .defaults
             .iter()
@@ -110,6 +113,15 @@ impl Lan {
         local.sort();
         if local != *self.mapping.borrow() {
             self.mapping.send_replace(local);
+        }
+    }
+
+    /// Removes the port mappings.
+    pub(super) async fn close(&mut self) {
+        self.mapping = watch::Sender::default();
+        if let Some(task) = self.upnp.take() {
+            // The leases end by themselves if the router does not respond.
+            drop(timeout(REMOVAL_TIMEOUT, task).await);
         }
     }
 
