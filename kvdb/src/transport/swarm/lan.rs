@@ -13,7 +13,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::mdns::{self, Neighbour};
+use super::mdns::{self, Local, Neighbour};
 use super::upnp;
 use crate::transport::{NetworkOptions, interfaces};
 
@@ -88,8 +88,10 @@ impl Lan {
             self.found = receiver;
             let mut served = Vec::new();
             for (local, interface) in &host.addresses {
-                let me = Neighbour {
+                let me = Local {
                     peer: self.me,
+                    ip: *local,
+                    index: interface.index,
                     addresses: at(local),
                 };
                 // IPv4 addresses sort first. Use IPv6 only on an interface that mDNS does not serve yet.
@@ -97,7 +99,7 @@ impl Lan {
                     && (local.is_ipv4() || !served.contains(&interface.index))
                 {
                     served.push(interface.index);
-                    tasks.spawn(mdns::run(me, *local, interface.index, found.clone()));
+                    tasks.spawn(mdns::run(me, found.clone()));
                 }
             }
         }
@@ -116,8 +118,11 @@ impl Lan {
         }
     }
 
-    /// Removes the port mappings.
+    /// Withdraws the mDNS records, and removes the port mappings.
     pub(super) async fn close(&mut self) {
+        if let Some(tasks) = &mut self.mdns {
+            tasks.shutdown().await;
+        }
         self.mapping = watch::Sender::default();
         if let Some(task) = self.upnp.take() {
             // The leases end by themselves if the router does not respond.
@@ -135,7 +140,7 @@ impl Lan {
         tokio::select! {
             Ok(()) = self.host.changed() => LanEvent::Moved,
             Ok(()) = self.mapped.changed() => LanEvent::Mapped,
-            Some(neighbour) = self.found.recv() => LanEvent::Found(neighbour),
+            Some(neighbour) = self.found.recv() => self.heard(neighbour),
             Some(now) = expired => {
                 let lost = self.expiry.extract_if(|_, at| *at <= now);
                 LanEvent::Expired(lost.map(|(key, _)| key).collect())
@@ -144,10 +149,19 @@ impl Lan {
         }
     }
 
+    fn heard(&mut self, neighbour: Neighbour) -> LanEvent {
+        if !neighbour.ttl.is_zero() {
+            return LanEvent::Found(neighbour);
+        }
+        let addresses = neighbour.addresses.into_iter();
+        let keys = addresses.map(|it| (neighbour.peer, it));
+        LanEvent::Expired(keys.filter(|it| self.expiry.remove(it).is_some()).collect())
+    }
+
     /// Records a neighbour's addresses, and returns those that are new and fit the limit. Each is later reported as expired if the
     /// neighbour stops announcing it.
     pub(super) fn track(&mut self, neighbour: Neighbour) -> Vec<(PeerId, Multiaddr)> {
-        let until = Instant::now() + Duration::from_secs(mdns::TTL_SECONDS.into());
+        let until = Instant::now() + neighbour.ttl;
         let keys = neighbour
             .addresses
             .into_iter()

@@ -1,182 +1,171 @@
-//! libp2p's mDNS protocol on one address. libp2p-mdns uses every interface, and cannot ask again when a link returns.
+//! Multicast DNS (RFC 6762) on one address, with libp2p's service. This file has the sockets, and its submodules decide what to send.
+//!
+//! libp2p-mdns uses every interface, and cannot ask again when a link returns. mdns-sd caches any host's unicast responses without a limit,
+//! and cannot find nodes of release 0.7.0.
+
+mod browser;
+mod records;
+mod responder;
+#[cfg(test)]
+mod tests;
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::time::Duration;
 
 use crdt::Backoff;
-use hickory_proto::op::{Message, OpCode, Query};
-use hickory_proto::rr::rdata::{PTR, TXT};
-use hickory_proto::rr::{Name, RData, Record, RecordType};
-use kvdb_proto::discovery::address::{ip, is_relayed, ranked};
-use kvdb_proto::replication::peer_in;
+use hickory_proto::op::{Message, MessageType, OpCode, ResponseCode};
 use libp2p::{Multiaddr, PeerId};
 use socket2::{Domain, Socket, Type};
 use tokio::net::UdpSocket;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 
-const SERVICE: &str = "_p2p._udp.local.";
+use browser::Browser;
+use records::Records;
+use responder::Responder;
+
 const PORT: u16 = 5353;
 const GROUP_V4: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 251);
 const GROUP_V6: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0xfb);
-/// The time to live of the records in a response.
-pub(super) const TTL_SECONDS: u32 = 360;
-const QUERIES: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(300));
-/// Limits the rate of responses.
-const RESPONSE_GAP: Duration = Duration::from_millis(400);
+/// The IP time to live (section 11).
+const HOPS: u32 = 255;
+/// The largest message (section 17).
+const MAX_MESSAGE_BYTES: usize = 9_000;
+/// The shortest time between two multicast queries, and between two multicast responses (sections 5.2 and 6).
+const MIN_GAP: Duration = Duration::from_secs(1);
+const RETRIES: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(300));
 
 /// A node on the local network.
-#[derive(Debug)]
+#[derive(Debug, PartialEq, Eq)]
 pub(in crate::transport) struct Neighbour {
     pub(in crate::transport) peer: PeerId,
     pub(in crate::transport) addresses: Vec<Multiaddr>,
+    /// How long the addresses are valid; zero if the node has withdrawn them.
+    pub(super) ttl: Duration,
 }
 
-/// Announces this node from a local address on the interface `index`, and reports the other nodes there.
-pub(super) async fn run(me: Neighbour, local: IpAddr, index: u32, found: mpsc::Sender<Neighbour>) {
-    let mut backoff = QUERIES;
-    while let Err(error) = serve(&me, local, index, &found).await {
-        tracing::debug!(%local, %error, "mDNS failed; will retry");
+/// This node at one of its host's addresses.
+pub(super) struct Local {
+    pub(super) peer: PeerId,
+    pub(super) ip: IpAddr,
+    /// The index of the interface.
+    pub(super) index: u32,
+    /// The listen addresses with that IP address.
+    pub(super) addresses: Vec<Multiaddr>,
+}
+
+/// Announces this node and reports the other nodes on its link. Sends a goodbye when it is dropped.
+pub(super) async fn run(local: Local, found: mpsc::Sender<Neighbour>) {
+    let mut backoff = RETRIES;
+    while let Err(error) = serve(&local, &found).await {
+        tracing::debug!(local = %local.ip, %error, "mDNS failed; will retry");
         sleep(backoff.next_delay()).await;
     }
 }
 
-async fn serve(
-    me: &Neighbour,
-    local: IpAddr,
-    index: u32,
-    found: &mpsc::Sender<Neighbour>,
-) -> io::Result<()> {
-    let [receiver, sender] = sockets(local, index)?;
-    let group = receiver.local_addr()?;
-    let service = Name::from_ascii(SERVICE).map_err(io::Error::other)?;
-    let mut query = Message::query();
-    query.add_query(Query::query(service.clone(), RecordType::PTR));
-    let query = query.to_vec().map_err(io::Error::other)?;
-    let response = response(me, &service).map_err(io::Error::other)?;
-    let mut next_query = Instant::now();
-    let mut next_response = Instant::now();
-    let mut backoff = QUERIES;
-    let mut buffer = vec![0; 9_000];
-    loop {
-        let (length, from) = tokio::select! {
-            packet = receiver.recv_from(&mut buffer) => packet?,
-            () = sleep_until(next_query) => {
-                // This node hears the query too, and its response announces it.
-                sender.send_to(&query, group).await?;
-                next_query = Instant::now() + backoff.next_delay();
-                continue;
-            }
-        };
-        let Some(Ok(message)) = buffer.get(..length).map(Message::from_vec) else {
-            continue;
-        };
-        if message.queries.iter().any(|it| *it.name() == service) && Instant::now() >= next_response
-        {
-            next_response = Instant::now() + RESPONSE_GAP;
-            sender.send_to(&response, group).await?;
-        }
-        if let Some(neighbour) = neighbour(&message, from.ip()).filter(|it| it.peer != me.peer) {
-            drop(found.try_send(neighbour));
+/// The delay that keeps hosts from sending at the same time (sections 5.2 and 6).
+fn jitter(random: u64) -> Duration {
+    Duration::from_millis(20 + random % 100)
+}
+
+/// A responder with the socket for its goodbye.
+struct Announcer {
+    responder: Responder,
+    socket: std::net::UdpSocket,
+}
+
+impl Announcer {
+    fn multicast(&self, message: &Message) -> io::Result<()> {
+        let packet = message.to_vec().map_err(io::Error::other)?;
+        self.socket.send(&packet).map(drop)
+    }
+}
+
+impl Drop for Announcer {
+    fn drop(&mut self) {
+        if let Some(goodbye) = self.responder.goodbye() {
+            // This fails if the host has lost the address.
+            drop(self.multicast(&goodbye));
         }
     }
 }
 
+async fn serve(local: &Local, found: &mpsc::Sender<Neighbour>) -> io::Result<()> {
+    let (receiver, socket) = sockets(local.ip, local.index)?;
+    let records = Records::new(local, rand::random()).map_err(io::Error::other)?;
+    let mut browser = Browser::new(records.service.clone(), rand::random());
+    let responder = Responder::new(records, rand::random());
+    let mut own = Announcer { responder, socket };
+    let began = Instant::now();
+    let mut buffer = vec![0; MAX_MESSAGE_BYTES];
+    loop {
+        let response = own.responder.poll(began.elapsed());
+        for message in response.into_iter().chain(browser.poll(began.elapsed())) {
+            own.multicast(&message)?;
+        }
+        let wake = own.responder.wake().unwrap_or(Duration::MAX);
+        let (length, from) = tokio::select! {
+            packet = receiver.recv_from(&mut buffer) => packet?,
+            () = sleep_until(began + wake.min(browser.wake())) => continue,
+        };
+        let Some(message) = buffer.get(..length).and_then(decode) else {
+            continue;
+        };
+        let now = began.elapsed();
+        if message.metadata.message_type == MessageType::Response {
+            let neighbours = browser.response(&message, from, now, rand::random());
+            for neighbour in neighbours.into_iter().filter(|it| it.peer != local.peer) {
+                // Fails only if this task is being replaced.
+                drop(found.send(neighbour).await);
+            }
+        } else if let Some(response) = own.responder.query(&message, from, now, rand::random())
+            && let Ok(packet) = response.to_vec()
+        {
+            // The querier may be unreachable from this address.
+            drop(own.socket.send_to(&packet, from));
+        }
+    }
+}
+
+/// `None` for a message that must be ignored (sections 18.3 and 18.11).
+fn decode(packet: &[u8]) -> Option<Message> {
+    let message = Message::from_vec(packet).ok()?;
+    let header = &message.metadata;
+    (header.op_code == OpCode::Query && header.response_code == ResponseCode::NoError)
+        .then_some(message)
+}
+
 /// Opens the receiving and the sending socket. The receiver is bound to the multicast group, so that no unicast packet from another network
-/// reaches it.
-fn sockets(local: IpAddr, index: u32) -> io::Result<[UdpSocket; 2]> {
-    let from = SocketAddr::new(local, 0);
-    let open = || {
-        let socket = Socket::new(Domain::for_address(from), Type::DGRAM, None)?;
-        socket.set_nonblocking(true).map(|()| socket)
+/// reaches it. The sender is connected to the group, so that it takes no unicast packet from the host's own responder (section 15.1).
+fn sockets(local: IpAddr, index: u32) -> io::Result<(UdpSocket, std::net::UdpSocket)> {
+    let from = SocketAddr::new(local, PORT);
+    let open = |address: SocketAddr| {
+        let socket = Socket::new(Domain::for_address(address), Type::DGRAM, None)?;
+        socket.set_nonblocking(true)?;
+        socket.set_reuse_address(true)?;
+        socket.set_reuse_port(true)?;
+        socket.bind(&address.into()).map(|()| socket)
     };
-    let receiver = open()?;
-    let sender = open()?;
-    receiver.set_reuse_address(true)?;
-    receiver.set_reuse_port(true)?;
-    sender.bind(&from.into())?;
+    let group: SocketAddr = match local {
+        IpAddr::V4(_) => (GROUP_V4, PORT).into(),
+        IpAddr::V6(_) => SocketAddrV6::new(GROUP_V6, PORT, 0, index).into(),
+    };
+    let receiver = open(group)?;
+    let sender = open(from)?;
     if let IpAddr::V4(local) = local {
-        receiver.bind(&SocketAddr::from((GROUP_V4, PORT)).into())?;
         #[cfg(target_os = "linux")]
         receiver.set_multicast_all_v4(false)?;
         receiver.join_multicast_v4(&GROUP_V4, &local)?;
         sender.set_multicast_if_v4(&local)?;
+        sender.set_multicast_ttl_v4(HOPS)?;
+        sender.set_ttl_v4(HOPS)?;
     } else {
-        receiver.bind(&SocketAddrV6::new(GROUP_V6, PORT, 0, index).into())?;
         receiver.join_multicast_v6(&GROUP_V6, index)?;
         sender.set_multicast_if_v6(index)?;
+        sender.set_multicast_hops_v6(HOPS)?;
+        sender.set_unicast_hops_v6(HOPS)?;
     }
-    Ok([
-        UdpSocket::from_std(receiver.into())?,
-        UdpSocket::from_std(sender.into())?,
-    ])
-}
-
-fn response(me: &Neighbour, service: &Name) -> Result<Vec<u8>, hickory_proto::ProtoError> {
-    let name = service.prepend_label(hex::encode(rand::random::<[u8; 16]>()))?;
-    let mut message = Message::response(0, OpCode::Query);
-    message.add_answer(Record::from_rdata(
-        service.clone(),
-        TTL_SECONDS,
-        RData::PTR(PTR(name.clone())),
-    ));
-    for address in &me.addresses {
-        let text = TXT::new(vec![format!("dnsaddr={address}/p2p/{}", me.peer)]);
-        message.add_additional(Record::from_rdata(
-            name.clone(),
-            TTL_SECONDS,
-            RData::TXT(text),
-        ));
-    }
-    message.to_vec()
-}
-
-/// Extracts a node from a response. Only addresses with the sender's IP are accepted, so that a sender cannot direct dials at other hosts.
-fn neighbour(message: &Message, sender: IpAddr) -> Option<Neighbour> {
-    let texts = message
-        .additionals
-        .iter()
-        .filter_map(|record| match &record.data {
-            RData::TXT(text) => Some(text.txt_data.iter()),
-            _ => None,
-        });
-    let addresses: Vec<Multiaddr> = texts
-        .flatten()
-        .filter_map(|text| {
-            str::from_utf8(text)
-                .ok()?
-                .strip_prefix("dnsaddr=")?
-                .parse()
-                .ok()
-        })
-        .filter(|address| ip(address) == Some(sender) && !is_relayed(address))
-        .collect();
-    Some(Neighbour {
-        peer: peer_in(addresses.first()?)?,
-        addresses: ranked(&addresses),
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn response_counts_only_for_its_senders_addresses() {
-        let addresses =
-            ["/ip4/10.0.0.1/tcp/1", "/ip4/10.0.0.2/tcp/1"].map(|address| address.parse().unwrap());
-        let me = Neighbour {
-            peer: PeerId::random(),
-            addresses: addresses.into(),
-        };
-        let message =
-            Message::from_vec(&response(&me, &SERVICE.parse().unwrap()).unwrap()).unwrap();
-        let found = neighbour(&message, [10, 0, 0, 2].into()).unwrap();
-        assert_eq!(
-            (found.peer, &found.addresses[..]),
-            (me.peer, &me.addresses[1..])
-        );
-        assert!(neighbour(&message, [10, 0, 0, 3].into()).is_none());
-    }
+    sender.connect(&group.into())?;
+    Ok((UdpSocket::from_std(receiver.into())?, sender.into()))
 }
