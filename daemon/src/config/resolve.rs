@@ -332,6 +332,7 @@ fn discovery(p2p: &P2p, faults: &mut Faults) -> DiscoveryOptions {
     options.enabled = p2p.discovery.get();
     options.relay = p2p.relay.get();
     options.upnp = p2p.upnp.get();
+    options.is_mdns_implied = p2p.mdns.given.is_none();
     if let Some(text) = &p2p.relay_address.given {
         match text.parse::<kvdb::internal::RelayAddress>() {
             Ok(relay) => options.relay_address = Some(relay.with_secret()),

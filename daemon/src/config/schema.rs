@@ -138,7 +138,7 @@ settings! {
         /// Seconds for which an edge replica collects writes before it sends them.
         /// A call that waits for the fleet sends them at once. Other nodes ignore this.
         send_interval_seconds: u64, default(0), range(0, kvdb::internal::MAX_SEND_INTERVAL.as_secs());
-        /// Discover peers and advertise this node with mDNS; on for `kvdb peer` without a network key.
+        /// Discover peers and advertise this node with mDNS; on for `kvdb peer` without a network key, while it has a group or an allow list.
         /// It uses the interfaces of p2p.listen. Any host there can then make this node dial.
         mdns: bool, default(false);
     }

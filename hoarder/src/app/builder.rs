@@ -69,6 +69,7 @@ impl Builder {
             mdns: true,
             ..NetworkOptions::default()
         };
+        self.config.discovery.is_mdns_implied |= self.config.base.network.is_none();
         self.config.base.network.get_or_insert(defaults);
         self.bootstrap = Ok(None);
         self

@@ -273,8 +273,8 @@ impl Network {
     }
 
     pub(super) fn set_policy(&mut self, policy: &Arc<Policy>) {
-        if self.gate().policy().allow != policy.allow {
-            // Restart mDNS, since a neighbour that was ignored may be allowed now.
+        // A new allow list restarts mDNS too, since a neighbour that was ignored may be allowed now.
+        if self.lan.set_policy(policy) || self.gate().policy().allow != policy.allow {
             self.lan.restart(&direct_listeners(&self.swarm));
         }
         self.gate().set_policy(Arc::clone(policy));
@@ -344,6 +344,7 @@ impl Network {
         match event {
             LanEvent::Found(neighbour) => self.events.push_back(Event::Nearby(neighbour)),
             LanEvent::Expired(lost) => self.events.push_back(Input::Lost(lost).into()),
+            LanEvent::SearchEnded => self.lan.restart(&direct_listeners(&self.swarm)),
             LanEvent::Mapped => {
                 let mapped = self.lan.mapped.borrow().clone();
                 self.events.push_back(Event::Upnp(mapped));
@@ -359,6 +360,13 @@ impl Network {
                 self.announce();
                 self.events.push_back(Event::Change(Change::Network));
             }
+        }
+    }
+
+    /// See [`Lan::search`].
+    pub(super) fn search_lan(&mut self) {
+        if self.lan.search() {
+            self.lan.restart(&direct_listeners(&self.swarm));
         }
     }
 

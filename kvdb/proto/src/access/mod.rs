@@ -139,6 +139,17 @@ impl Policy {
         rules.role == LocalRole::Full && rules.peers.is_empty() && rules.reserved.is_empty()
     }
 
+    /// Whether this is a standalone node with an empty allow list that is in no group.
+    #[doc(hidden, alias = "internal")]
+    #[must_use]
+    pub fn expects_nobody(&self) -> bool {
+        let groups = &self.rules.groups;
+        self.is_standalone()
+            && self.allow.as_ref().is_some_and(BTreeSet::is_empty)
+            && groups.peers.is_empty()
+            && !groups.shared.keys().any(|it| groups.is_subscribed(it))
+    }
+
     /// Whether this node is a read-only replica.
     #[must_use]
     pub fn is_read_only(&self) -> bool {

@@ -56,6 +56,9 @@ pub struct DiscoveryOptions {
     /// The node will be neither a fleet member nor an edge replica, which rely on the transports' keep-alives.
     #[doc(hidden)]
     pub is_standalone: bool,
+    /// mDNS is on only by default, and therefore stays off while the node expects no peer.
+    #[doc(hidden, alias = "internal")]
+    pub is_mdns_implied: bool,
 }
 
 impl Default for DiscoveryOptions {
@@ -68,6 +71,7 @@ impl Default for DiscoveryOptions {
             relay_address: None,
             upnp: false,
             is_standalone: false,
+            is_mdns_implied: false,
         }
     }
 }

@@ -60,7 +60,8 @@ impl<B: Backend> Driver<B> {
         }
     }
 
-    pub(super) fn latest_address(&self, peer: &PeerId) -> Option<Multiaddr> {
+    pub(super) fn latest_address(&mut self, peer: &PeerId) -> Option<Multiaddr> {
+        self.network.search_lan();
         self.discovery.latest_address(peer)
     }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use kvdb_proto::discovery::DiscoveryOptions;
 use kvdb_proto::discovery::address::{ip, is_dialable, is_websocket};
 use kvdb_proto::internal::HostNetwork;
+use kvdb_proto::replication::access::Policy;
 use kvdb_proto::replication::limits::MAX_FOUND_ADDRESSES;
 use libp2p::{Multiaddr, PeerId};
 use tokio::sync::{mpsc, watch};
@@ -19,8 +20,12 @@ use crate::transport::{NetworkOptions, interfaces};
 
 /// How long a node that stops waits for the router to remove its mappings.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a search for one node keeps mDNS on.
+const SEARCH: Duration = Duration::from_secs(10);
 
 pub(super) enum LanEvent {
+    /// mDNS is no longer needed, and [`Lan::restart`] ends it.
+    SearchEnded,
     /// [`Lan::host`] has changed.
     Moved,
     /// [`Lan::mapped`] has changed.
@@ -37,6 +42,10 @@ pub(super) struct Lan {
     pub(super) mapped: watch::Receiver<upnp::Mapped>,
     /// The tasks of mDNS, if it is on.
     mdns: Option<JoinSet<()>>,
+    /// mDNS reveals the peer id to every network, so by default it runs only while the node has a use for it.
+    may_hide: bool,
+    expects_nobody: bool,
+    search_ends: Option<Instant>,
     /// The listen addresses for UPnP to map.
     mapping: watch::Sender<Vec<Multiaddr>>,
     upnp: Option<JoinHandle<()>>,
@@ -65,11 +74,34 @@ impl Lan {
             host,
             mapped,
             mdns: options.mdns.then(JoinSet::new),
+            may_hide: discovery.is_mdns_implied
+                && discovery.is_standalone
+                && options.network_key.is_none(),
+            expects_nobody: true,
+            search_ends: None,
             mapping,
             upnp: upnp.map(crate::task::spawn),
             found: mpsc::channel(1).1,
             expiry: HashMap::new(),
         }
+    }
+
+    fn is_hidden(&self) -> bool {
+        self.may_hide && self.expects_nobody && self.search_ends.is_none()
+    }
+
+    /// Returns whether mDNS must start or end, for which the caller calls [`Self::restart`].
+    pub(super) fn set_policy(&mut self, policy: &Policy) -> bool {
+        let was_hidden = self.is_hidden();
+        self.expects_nobody = policy.expects_nobody();
+        self.is_hidden() != was_hidden
+    }
+
+    /// Keeps mDNS on for a while, because the node looks for a ticket's writer. Returns whether mDNS must start.
+    pub(super) fn search(&mut self) -> bool {
+        let was_hidden = self.is_hidden();
+        self.search_ends = Some(Instant::now() + SEARCH);
+        was_hidden
     }
 
     /// Updates mDNS and UPnP for the current direct listen addresses and host network, and queries for neighbours again.
@@ -82,12 +114,13 @@ impl Lan {
                 .filter(|address| is_up && ip(address) == Some(*local) && is_dialable(address));
             own.cloned().collect()
         };
+        let is_hidden = self.is_hidden();
         if let Some(tasks) = &mut self.mdns {
             let (found, receiver) = mpsc::channel(64);
             *tasks = JoinSet::new();
             self.found = receiver;
             let mut served = Vec::new();
-            for (local, interface) in &host.addresses {
+            for (local, interface) in host.addresses.iter().filter(|_| !is_hidden) {
                 let me = Local {
                     peer: self.me,
                     ip: *local,
@@ -137,7 +170,18 @@ impl Lan {
             sleep_until(first?).await;
             first
         };
+        let search_ends = self
+            .search_ends
+            .filter(|_| self.may_hide && self.expects_nobody);
+        let searched = async {
+            sleep_until(search_ends?).await;
+            search_ends
+        };
         tokio::select! {
+            Some(_) = searched => {
+                self.search_ends = None;
+                LanEvent::SearchEnded
+            }
             Ok(()) = self.host.changed() => LanEvent::Moved,
             Ok(()) = self.mapped.changed() => LanEvent::Mapped,
             Some(neighbour) = self.found.recv() => self.heard(neighbour),
