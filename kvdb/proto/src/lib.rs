@@ -92,7 +92,9 @@ pub mod internal {
     pub use crate::dead_values::last_dead_value;
     pub use crate::discovery::failure::{DialCause, lookup_failure};
     pub use crate::discovery::machine::Change;
-    pub use crate::discovery::reach::{HostNetwork, Interface, first_hop, interleave, is_public};
+    pub use crate::discovery::reach::{
+        HostNetwork, Interface, first_hop, interleave, is_mesh_vpn, is_public,
+    };
     pub use crate::discovery::relays::{
         RelayAddress, RelaySecret, RelayState, RelayStatus, relay_of,
     };

@@ -5,20 +5,22 @@ use std::net::IpAddr;
 
 use kvdb_proto::Multiaddr;
 use kvdb_proto::discovery::address::{host_name, ip, is_relayed};
-use kvdb_proto::internal::is_public;
+use kvdb_proto::internal::{is_mesh_vpn, is_public};
+use multiaddr::Protocol;
 
 use super::Ticket;
 
 /// Most hosts that a message lists.
 const MAX_LISTED_HOSTS: usize = 3;
-const ACROSS_NETWORKS: &str = "run `kvdb relay` on a machine that both can reach, and start the issuer with \
-    `kvdb peer --relay ADDRESS`; `--upnp`, or a forwarded port in `p2p.advertise`, works too";
+const ACROSS_NETWORKS: &str = "start both peers with `--upnp`, or run `kvdb relay` on a machine that both can reach and start the \
+    issuer with `--relay ADDRESS`";
 
 /// From where an address can be dialled, widest first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Reachability {
     Public,
     Relayed,
+    Vpn,
     /// Home routers usually block incoming IPv6 connections.
     Ipv6,
     Network,
@@ -30,6 +32,7 @@ impl Reachability {
         match ip(address) {
             Some(ip) if ip.is_loopback() => Self::Machine,
             None if !is_public(address) => Self::Machine,
+            Some(_) if is_mesh_vpn(address) => Self::Vpn,
             Some(_) if !is_public(address) => Self::Network,
             Some(IpAddr::V6(_)) => Self::Ipv6,
             _ if is_relayed(address) => Self::Relayed,
@@ -52,6 +55,8 @@ pub struct TicketReach {
     reach: Reachability,
     /// The hosts of the addresses that have the reachability `reach`, as a comma-separated list.
     hosts: String,
+    /// The port of the first of those addresses, such as `TCP port 7071`.
+    port: String,
     other_writers: usize,
 }
 
@@ -71,9 +76,19 @@ impl TicketReach {
             })
             .filter(|host| listed.insert(host.clone()));
         let hosts = hosts.take(MAX_LISTED_HOSTS).collect::<Vec<_>>().join(", ");
+        let port = match all()
+            .find(|it| Reachability::of(it) == reach)?
+            .iter()
+            .nth(1)
+        {
+            Some(Protocol::Tcp(port)) => format!("TCP port {port}"),
+            Some(Protocol::Udp(port)) => format!("UDP port {port}"),
+            _ => "its port".to_owned(),
+        };
         Some(Self {
             reach,
             hosts,
+            port,
             other_writers: ticket.voucher().map_or(0, |it| it.writers.len()),
         })
     }
@@ -83,6 +98,9 @@ impl TicketReach {
         match self.reach {
             Reachability::Public => format!("from any network, at {hosts}"),
             Reachability::Relayed => format!("from any network, through the relay at {hosts}"),
+            Reachability::Vpn => {
+                format!("on this network, and from the devices of your mesh VPN at {hosts}")
+            }
             Reachability::Ipv6 => format!(
                 "only on this network, unless the router admits IPv6 connections to {hosts}"
             ),
@@ -107,7 +125,7 @@ impl TicketReach {
             self.writers("this node")
         )];
         match self.reach {
-            Reachability::Public | Reachability::Relayed => {}
+            Reachability::Public | Reachability::Relayed | Reachability::Vpn => {}
             Reachability::Ipv6 | Reachability::Network => lines.push(format!("for another network, {ACROSS_NETWORKS}")),
             Reachability::Machine => lines.push("for another machine, check the network connection and `p2p.listen`, and share again".to_owned()),
         }
@@ -117,13 +135,13 @@ impl TicketReach {
     /// The likely cause and the remedy, for a bearer that has reached no writer.
     pub fn failure(&self) -> String {
         let writers = self.writers("the ticket's issuer");
-        let hosts = &self.hosts;
+        let Self { hosts, port, .. } = self;
         let advice = match self.reach {
-            Reachability::Public => format!("Check that it runs, and that no firewall or NAT blocks its port. Otherwise, {ACROSS_NETWORKS}"),
+            Reachability::Public => format!("Check that it runs, and that no firewall or NAT blocks {port}. Otherwise, {ACROSS_NETWORKS}"),
             Reachability::Relayed => "Check that it runs and is online, that the relay there (`kvdb relay` or a subscriber) runs, and that no firewall or NAT blocks the relay's port".to_owned(),
+            Reachability::Vpn => format!("Check that both machines are in the same VPN, and that it runs with {port} open in its firewall"),
             Reachability::Ipv6 | Reachability::Network => format!(
-                "If you are on that network, check that it runs, and that no firewall blocks its port. If not, it is behind NAT, and you need a new ticket: {ACROSS_NETWORKS}. \
-                 If this machine is reachable, run `kvdb peers --dial /ip4/ITS_IP/tcp/7071` on the issuer, and repeat this command"
+                "On that network, check that it runs with {port} open in its firewall. From another, it is behind NAT: {ACROSS_NETWORKS}, and get a new ticket"
             ),
             Reachability::Machine => "The ticket works only on the issuer's machine. If that is this one, start it; if not, check its network connection and `p2p.listen`, and get a new ticket".to_owned(),
         };

@@ -23,8 +23,7 @@ pub fn first_hop(address: &Multiaddr) -> Multiaddr {
 pub fn is_public(address: &Multiaddr) -> bool {
     match ip(address) {
         Some(IpAddr::V4(ip)) => {
-            let is_carrier_nat = matches!(ip.octets(), [100, 64..128, ..]);
-            !(ip.is_private() || ip.is_loopback() || ip.is_link_local() || is_carrier_nat)
+            !(ip.is_private() || ip.is_loopback() || ip.is_link_local() || is_mesh_vpn(address))
         }
         Some(IpAddr::V6(ip)) => {
             !(ip.is_unique_local() || ip.is_loopback() || ip.is_unicast_link_local())
@@ -33,11 +32,17 @@ pub fn is_public(address: &Multiaddr) -> bool {
     }
 }
 
+/// Whether the address is in 100.64.0.0/10, which mesh VPNs such as Tailscale use. A host gets one from a carrier's NAT less often.
+pub fn is_mesh_vpn(address: &Multiaddr) -> bool {
+    matches!(ip(address), Some(IpAddr::V4(ip)) if matches!(ip.octets(), [100, 64..128, ..]))
+}
+
 /// The kinds of addresses, most useful first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Reach {
     Public,
     Lan,
+    Vpn,
     Relayed,
     /// Home routers usually block these from outside.
     Ipv6,
@@ -51,6 +56,7 @@ impl Reach {
             _ if is_quic(address) => Self::Quic,
             Some(IpAddr::V6(_)) => Self::Ipv6,
             _ if is_public(address) => Self::Public,
+            _ if is_mesh_vpn(address) => Self::Vpn,
             _ => Self::Lan,
         }
     }

@@ -114,11 +114,9 @@ fn note_names_the_widest_reach() {
     let circuit = format!("/dns4/relay.example/tcp/1/p2p/{}/p2p-circuit", world.id(1));
     for (address, expected) in [
         ("/ip4/127.0.0.1/tcp/1", "only on this machine"),
-        (
-            "/ip4/100.64.0.1/tcp/1",
-            "only on this network, at 100.64.0.1,",
-        ),
+        ("/ip4/10.0.0.1/tcp/1", "only on this network, at 10.0.0.1,"),
         ("/ip6/2001:db8::1/tcp/1", "only on this network, unless"),
+        ("/ip4/100.64.0.1/tcp/1", "your mesh VPN at 100.64.0.1,"),
         (
             &circuit,
             "from any network, through the relay at relay.example,",
