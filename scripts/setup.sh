@@ -58,6 +58,9 @@ if [ "${1:-}" = --ci ]; then
   has nft || packages+=(nftables)
   # Contains only the program. The service is in the package miniupnpd.
   has miniupnpd || has /usr/sbin/miniupnpd || packages+=(miniupnpd-nftables)
+  has dnsmasq || has /usr/sbin/dnsmasq || packages+=(dnsmasq-base)
+  # This brings avahi-daemon and D-Bus, which the tests run in namespaces of their own.
+  has avahi-browse || packages+=(avahi-utils)
   has dpkg-shlibdeps || packages+=(dpkg-dev)
   has systemd-analyze || packages+=(systemd)
   has ps || packages+=(procps)

@@ -55,7 +55,7 @@ fn peers_share_over_ipv6_alone() {
 fn strangers_on_one_lan_stay_healthy_and_share_nothing() {
     let net = Internet::new();
     let home = net.home();
-    let [a, b] = [(); 2].map(|()| home.laptop().running("peer"));
+    let [a, b] = [(); 2].map(|()| home.laptop().running("peer --p2p-mdns true"));
     a.run("put /private value");
     // Longer than the grace period of `isolated`.
     idle(40);
@@ -189,4 +189,49 @@ fn ticket_works_after_its_issuer_has_a_new_address() {
     idle(5);
     early.subscribe(&ticket.out);
     home.laptop().running("peer").subscribe(&ticket.out);
+}
+
+#[test]
+#[ignore = "needs root for network namespaces"]
+fn peer_that_expects_nobody_is_silent_unless_mdns_is_set() {
+    let net = Internet::new();
+    let home = net.home();
+    let allowed = home.laptop().running("peer");
+    let with_list = format!("peer --p2p-allow {}", allowed.id);
+    let [idle_peer, explicit, listing] = ["peer", "peer --p2p-mdns true", &with_list].map(|line| {
+        let laptop = home.laptop();
+        laptop.host.shell("ip link add eth1 type bridge");
+        count_multicast(&laptop);
+        laptop.running(line)
+    });
+    for laptop in [&explicit, &listing] {
+        poll("announcements and queries", || packets(laptop, "eth0") > 4);
+    }
+    assert_eq!(packets(&idle_peer, "eth0"), 0);
+
+    let ticket = allowed.run("share notes");
+    drop(allowed);
+    idle_peer.exits(3, &format!("subscribe --timeout 2s {ticket}"));
+    poll("a search", || packets(&idle_peer, "eth0") > 0);
+    // The search ends after 10 s. Otherwise, its next queries would come after 15 s and 31 s.
+    idle(20);
+    let searched = packets(&idle_peer, "eth0");
+    idle(20);
+    assert_eq!(packets(&idle_peer, "eth0"), searched);
+}
+
+#[test]
+#[ignore = "needs root for network namespaces"]
+fn error_names_the_port_that_the_issuers_firewall_blocks() {
+    let net = Internet::new();
+    let home = net.home();
+    let a = home.laptop();
+    a.block("meta l4proto { tcp, udp } th dport 7171");
+    let a = a.running("peer --p2p-listen /ip4/0.0.0.0/tcp/7171,/ip4/0.0.0.0/udp/7171/quic-v1");
+    let ticket = a.run("share notes");
+    let b = home.laptop().running("peer");
+    let failure = b.exits(3, &format!("subscribe --timeout 3s {ticket}"));
+    assert_says(&failure.err, "TCP port 7171 open in its firewall");
+    a.host.shell("nft delete table inet firewall");
+    b.subscribe(&ticket);
 }

@@ -1,5 +1,7 @@
 //! A user's machine, which runs `kvdb` with the default ports and directories and shares the database `notes`.
 
+use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
@@ -17,6 +19,8 @@ pub(super) struct Machine {
     pub(super) host: Host,
     /// The peer id, from the first start.
     pub(super) id: String,
+    /// The server's variables.
+    pub(super) env: BTreeMap<&'static str, OsString>,
 }
 
 /// The output of a command.
@@ -27,8 +31,11 @@ pub(super) struct Printed {
 
 impl Machine {
     pub(super) fn new(host: Host) -> Self {
-        let id = String::new();
-        Self { host, id }
+        Self {
+            host,
+            id: String::new(),
+            env: BTreeMap::new(),
+        }
     }
 
     pub(super) fn offline() -> Self {
@@ -62,7 +69,7 @@ impl Machine {
         let mut command = self.command(line);
         let filter = std::env::var("KVDB_LOG");
         let filter = filter.as_deref().unwrap_or("info,kvdb::transport=debug");
-        command.env("KVDB_LOG", filter);
+        command.env("KVDB_LOG", filter).envs(&self.env);
         self.host.node.spawn_command(&mut command);
     }
 
@@ -90,12 +97,16 @@ impl Machine {
 
     /// Starts `kvdb relay`, and returns the address that it prints.
     pub(super) fn start_relay(&mut self) -> String {
+        self.start_relay_with("")
+    }
+
+    pub(super) fn start_relay_with(&mut self, flags: &str) -> String {
         let file = self.host.node.path("address");
         std::fs::write(&file, "").unwrap();
         let launcher = self.host.node.launcher.clone();
         let redirect = ["sh", "-c", r#"exec "$0" "$@" >address"#];
         self.host.node.launcher.extend(redirect.map(String::from));
-        self.spawn("relay");
+        self.spawn(&format!("relay {flags}"));
         self.host.node.launcher = launcher;
         poll("the relay's address", || {
             assert_eq!(self.host.node.exit_status(), None, "the relay has exited");
@@ -211,7 +222,7 @@ pub(super) fn exchange(a: &Machine, b: &Machine) {
 }
 
 /// The time from now until a write has arrived. It does not poll, since starting processes takes long on a busy machine.
-fn time_write(from: &Machine, to: &Machine) -> Duration {
+pub(super) fn time_write(from: &Machine, to: &Machine) -> Duration {
     let start = Instant::now();
     let curl = format!("curl -sS --fail-with-body --noproxy '*' {API}/databases/notes/keys/timed");
     let written = from.host.shell_output(&format!("{curl} -X PUT -d value"));

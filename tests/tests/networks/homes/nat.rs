@@ -67,6 +67,50 @@ fn hole_punching_works_without_udp() {
 
 #[test]
 #[ignore = "needs root for network namespaces"]
+fn hole_punching_is_retried() {
+    let other_homes = "ip daddr { 11.0.2.2, 11.0.3.2 } drop";
+    let group = TwoHomes::new(|home| home.begin_outage(other_homes));
+    let [a, b] = &group.laptops;
+    a.wait_path(b, "relayed");
+    // Longer than libp2p's three attempts.
+    idle(45);
+    group.homes.iter().for_each(Home::end_outage);
+    group.wait_direct();
+    exchange(a, b);
+    for laptop in [a, b] {
+        for peer in laptop.json("status").unwrap()["peers"].as_array().unwrap() {
+            assert!(
+                !peer["addresses"][0].to_string().contains("circuit"),
+                "{peer}"
+            );
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs root for network namespaces"]
+fn ticket_works_over_a_mesh_vpn() {
+    let net = Internet::new();
+    let homes = [net.home(), net.home()];
+    let [a, b] = homes.each_ref().map(Home::laptop);
+    a.host.shell(&format!(
+        "ip link add vpn0 type veth peer name vpn0 netns {}",
+        b.host.space
+    ));
+    let [a, b] = [(a, 1), (b, 2)].map(|(laptop, n)| {
+        let script = format!("ip link set vpn0 up; ip addr add 100.101.0.{n}/10 dev vpn0");
+        laptop.host.shell(&script);
+        laptop.block("udp dport 5353");
+        laptop.running("peer")
+    });
+    let ticket = a.share_with(&[&b]);
+    assert_says(&ticket.err, "mesh VPN at 100.101.0.1");
+    assert!(!ticket.err.contains("relay"), "{}", ticket.err);
+    exchange(&a, &b);
+}
+
+#[test]
+#[ignore = "needs root for network namespaces"]
 fn peers_stay_relayed_behind_nats_with_random_ports() {
     let group = TwoHomes::new(Home::randomize_ports);
     let [a, b] = &group.laptops;

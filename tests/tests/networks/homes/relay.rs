@@ -1,6 +1,8 @@
 //! `kvdb relay` between homes in which hole punching fails.
 
-use super::machine::{Machine, assert_recovers, assert_says, exchange, idle, time_exchange};
+use harness::Clock;
+
+use super::machine::{Machine, assert_recovers, assert_says, exchange, idle, poll, time_exchange};
 use super::topology::{Home, Internet};
 
 fn strict_homes<const N: usize>(net: &Internet) -> [Home; N] {
@@ -168,4 +170,74 @@ fn relay_with_a_new_identity_keeps_its_idle_connections() {
     idle(120);
     assert!(before > 0 && logins() == before);
     assert!(!b.exits(0, "status").err.contains("cannot use the relay"));
+}
+
+#[test]
+#[ignore = "needs root for network namespaces"]
+fn relay_starts_while_connections_arrive() {
+    let net = Internet::new();
+    let mut relay = net.server();
+    let dials = "exec bash -c 'while :; do : 2>/dev/null </dev/tcp/127.0.0.1/7071; done'";
+    let _dials = relay.host.background(dials, "dials.log");
+    for _ in 0..20 {
+        relay.start_relay();
+        relay.stop();
+    }
+}
+
+#[test]
+#[ignore = "needs root for network namespaces"]
+fn relay_waits_for_a_network() {
+    let net = Internet::new();
+    let mut relay = Machine::offline();
+    relay.spawn("relay");
+    relay.host.node.wait_log("waiting for a network address");
+    relay.stop();
+    relay.spawn("relay");
+    let home = net.home();
+    home.attach(&mut relay);
+    let address = format!("/ip4/{}/tcp/7071/p2p/", relay.host.address);
+    poll("the address", || relay.host.node.log().contains(&address));
+}
+
+#[test]
+#[ignore = "needs root for network namespaces"]
+fn relay_works_with_a_wrong_clock() {
+    let net = Internet::new();
+    let homes = strict_homes::<2>(&net);
+    let mut relay = net.server();
+    Clock::of(&mut relay.host.node).set_ahead(-2 * 3_600_000);
+    for name in ["LD_PRELOAD", "FAULTY_CLOCK_CONTROL"] {
+        relay.env.insert(name, relay.host.node.env[name].clone());
+    }
+    let with_relay = format!("peer --relay {}", relay.start_relay());
+    let [a, b] = [0, 1].map(|n| homes[n].laptop().running(&with_relay));
+    a.share_with(&[&b]);
+    exchange(&a, &b);
+}
+
+#[test]
+#[ignore = "needs root for network namespaces"]
+fn relay_names_its_address_for_a_peer_without_ipv4() {
+    let net = Internet::new();
+    let [home] = strict_homes(&net);
+    let mut relay = net.server();
+    let b = Machine::offline();
+    relay.host.shell(&format!(
+        "ip link add eth0 up type veth peer name eth0 netns {}; ip addr add 2001:db8::1/64 dev eth0 nodad",
+        b.host.space
+    ));
+    b.host
+        .shell("ip link set eth0 up; ip addr add 2001:db8::2/64 dev eth0 nodad");
+    let ipv4 = relay.start_relay();
+    assert!(ipv4.starts_with("/ip4/"), "{ipv4}");
+    let ipv6 = poll("the IPv6 address", || {
+        let log = relay.host.node.log();
+        let mut words = log.split_whitespace();
+        words.find(|it| it.starts_with("/ip6/")).map(String::from)
+    });
+    let a = home.laptop().running(&format!("peer --relay {ipv4}"));
+    let b = b.running(&format!("peer --relay {ipv6}"));
+    a.share_with(&[&b]);
+    exchange(&a, &b);
 }

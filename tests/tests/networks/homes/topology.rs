@@ -74,6 +74,36 @@ impl Internet {
     }
 }
 
+impl Host {
+    /// Runs a script in the node's directory and with a private `/run`, until the result is dropped. Its output goes to the file `log`.
+    pub(super) fn background(&self, script: &str, log: &str) -> Process {
+        let mut shell = command("ip");
+        shell
+            .args(["netns", "exec", &self.space])
+            .args([
+                "unshare",
+                "--pid",
+                "--mount-proc",
+                "--kill-child",
+                "sh",
+                "-ec",
+            ])
+            .arg(format!("mount -t tmpfs tmpfs /run\n{script}"))
+            .current_dir(self.node.dir.path());
+        Process::logged(&mut shell, &self.node.path(log))
+    }
+
+    #[track_caller]
+    pub(super) fn wait_listening(&self, port: u16) {
+        wait_for("a server to listen", || {
+            let sockets = self.shell_output(&format!("ss -Hlntu sport = {port}"));
+            (!sockets.is_empty())
+                .then_some(())
+                .ok_or_else(|| self.node.log())
+        });
+    }
+}
+
 /// A LAN behind a router whose NAT preserves source ports and drops unsolicited packets.
 pub(super) struct Home {
     pub(super) router: Host,
@@ -129,12 +159,31 @@ impl Home {
             "ip -4 addr flush dev {DEVICE}; ip addr add 11.0.{site}.3/24 dev {DEVICE}
             ip route add default via 11.0.{site}.1"
         ));
+        // The neighbour's ARP cache would keep established connections alive.
+        self.router.shell(&format!(
+            "nft 'table ip moved {{ chain old {{ type filter hook prerouting priority raw; ip daddr 11.0.{site}.2 drop; }}; }}'"
+        ));
     }
 
     /// Puts a rule first in one of the router's chains.
     pub(super) fn rule(&self, chain: &str, rule: &str) {
         let script = format!("nft 'insert rule inet filter {chain} {rule}'");
         self.router.shell(&script);
+    }
+
+    /// Applies a rule to forwarded packets until [`Self::end_outage`].
+    pub(super) fn begin_outage(&self, rule: &str) {
+        self.router.shell(&format!(
+            "nft 'table inet outage {{ chain forward {{ type filter hook forward priority 0; {rule}; }}; }}'"
+        ));
+    }
+
+    pub(super) fn end_outage(&self) {
+        self.router.shell("nft delete table inet outage");
+    }
+
+    pub(super) fn gateway(&self) -> String {
+        format!("192.168.{}.1", self.site)
     }
 
     /// Defeats hole punching.
