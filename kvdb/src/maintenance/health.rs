@@ -241,6 +241,12 @@ impl HealthTask {
             }
             if is_standalone
                 && sample.network.is_some()
+                && let Ok(steady) = timeout(HEALTH_TIMEOUT, net.steadily_moving_links()).await
+            {
+                self.monitor.set_streams(net.epochs(), steady);
+            }
+            if is_standalone
+                && sample.network.is_some()
                 && let Ok(offers) = timeout(HEALTH_TIMEOUT, net.unmatched_offers()).await
                 && !offers.is_empty()
             {

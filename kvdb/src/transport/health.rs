@@ -35,6 +35,12 @@ impl NetHandle {
         found.await.unwrap_or_default().into_keys().collect()
     }
 
+    /// See `NetMachine::steadily_moving_links`.
+    pub(crate) async fn steadily_moving_links(&self) -> BTreeSet<PeerId> {
+        let found = self.call(|machine| machine.steadily_moving_links());
+        found.await.unwrap_or_default()
+    }
+
     /// The databases that peers have open and this node has not.
     pub(crate) async fn unmatched_offers(&self) -> BTreeMap<DatabaseId, Vec<PeerId>> {
         let found = self.call(|machine| {

@@ -3,6 +3,7 @@
 //! A driver passes a [`Sample`] to the [`Monitor`] about once a second, so requests and
 //! replication do no work for monitoring.
 
+mod breaks;
 mod conditions;
 mod generations;
 mod idle;

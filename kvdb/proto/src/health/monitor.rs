@@ -7,6 +7,7 @@ use std::time::Duration;
 use crdt::DatabaseId;
 use libp2p_identity::PeerId;
 
+use super::breaks::Breaks;
 use super::conditions::Conditions;
 use super::lag::{Lag, blocks_beyond};
 use super::subscriptions::Absences;
@@ -51,6 +52,9 @@ pub struct Monitor {
     pub(super) names: Arc<BTreeMap<PeerId, String>>,
     /// See [`Self::set_moving_links`].
     moving: BTreeSet<PeerId>,
+    /// See [`Self::set_streams`].
+    streams: BTreeMap<PeerId, u64>,
+    steady: BTreeSet<PeerId>,
 }
 
 #[derive(Debug, Default)]
@@ -58,6 +62,7 @@ struct PeerHistory {
     lags: BTreeMap<DatabaseId, Lag>,
     synced_at: Option<Moment>,
     was_connected: bool,
+    breaks: Breaks,
 }
 
 impl Monitor {
@@ -86,6 +91,13 @@ impl Monitor {
                 let is_moving = moving.contains(id) || (network.edge_replica && !moving.is_empty());
                 if is_moving {
                     history.lags.values_mut().for_each(|it| it.link_moved(now));
+                }
+                let stream = self.streams.get(id).copied();
+                if history
+                    .breaks
+                    .update(peer, stream, self.steady.contains(id), now)
+                {
+                    report_breaks(&health, &mut findings);
                 }
                 // Discovery bounds connections, so a known peer may be disconnected on purpose.
                 let may_be_away = network.edge_replica || self.absences.is_normal(id);
@@ -151,6 +163,14 @@ impl Monitor {
     #[doc(hidden, alias = "internal")]
     pub fn set_moving_links(&mut self, peers: BTreeSet<PeerId>) {
         self.moving = peers;
+    }
+
+    /// Names each peer's current sync stream, so that the monitor notices connections that break between two samples. `steady` has the
+    /// peers whose links carry data all the same.
+    #[doc(hidden, alias = "internal")]
+    pub fn set_streams(&mut self, streams: BTreeMap<PeerId, u64>, steady: BTreeSet<PeerId>) {
+        self.steady = steady;
+        self.streams = streams;
     }
 }
 
@@ -294,6 +314,17 @@ fn retention(health: &PeerHealth, peer: &PeerSample, sample: &Sample) -> Option<
          If it is gone for good, run `kvdb peers --known {name} --forget {}` on every node{each}, or remove it from p2p.allow",
         health.ahead_blocks, health.peer
     ))
+}
+
+fn report_breaks(health: &PeerHealth, findings: &mut Findings) {
+    findings.add(Reason::SyncStalled, || {
+        let message = format!(
+            "the connections to peer {} keep breaking before any data arrives; if that node is not restarting, the path may drop \
+             large packets, so lower the MTU of the interface",
+            label(health)
+        );
+        (Subject::peer(health.peer), message)
+    });
 }
 
 fn check_pair(pair: &ReplicaPair, lag: &Lag, now: Moment) -> Option<(Reason, &'static str)> {

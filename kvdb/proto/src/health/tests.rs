@@ -398,3 +398,22 @@ fn offline_subscriber_does_not_hide_other_faults() {
     rig.policy.allow = Some([rig.id].into());
     assert_eq!(rig.reasons(11), [Reason::Isolated, Reason::PeerUnreachable]);
 }
+
+#[test]
+fn connections_that_keep_breaking_are_reported_only_without_progress() {
+    for (step, waiting, is_reported) in [(0, 1, true), (1, 1, false), (0, 0, false)] {
+        let mut rig = Rig::new();
+        let mut seen = Vec::new();
+        for stream in 0..6 {
+            let both = 1 + step * stream;
+            rig.set(both + waiting, both);
+            rig.monitor
+                .set_streams([(rig.id, stream)].into(), [].into());
+            seen = rig.run(4).conditions;
+        }
+        let mut messages = seen.iter().map(|it| &it.message);
+        assert_eq!(messages.any(|it| it.contains("large packets")), is_reported);
+        rig.set(9, 9);
+        assert_eq!(rig.reasons(60), []);
+    }
+}

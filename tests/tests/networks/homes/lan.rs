@@ -213,10 +213,10 @@ fn peer_that_expects_nobody_is_silent_unless_mdns_is_set() {
     drop(allowed);
     idle_peer.exits(3, &format!("subscribe --timeout 2s {ticket}"));
     poll("a search", || packets(&idle_peer, "eth0") > 0);
-    // The search ends after 10 s. Otherwise, its next queries would come after 15 s and 31 s.
-    idle(20);
+    // The node tries for 15 s, and the search ends 10 s later. Otherwise, its next query would come after 63 s.
+    idle(35);
     let searched = packets(&idle_peer, "eth0");
-    idle(20);
+    idle(35);
     assert_eq!(packets(&idle_peer, "eth0"), searched);
 }
 

@@ -59,11 +59,13 @@ fn wait_after_an_outage_makes_a_laptop_dial() {
 fn path_that_drops_large_packets_is_reported() {
     with_server(|home, laptop, server| {
         home.begin_outage("meta l4proto udp drop; meta length > 1400 drop");
-        laptop.run(&format!("put /large {} --db notes", "v".repeat(20_000)));
+        let value = crate::support::noise(0, 20_000);
+        std::fs::write(laptop.host.node.path("value"), value).unwrap();
+        laptop.run("put /large --file value --db notes");
         laptop.wait_condition("large packets");
         server.wait_condition("large packets");
         home.end_outage();
-        server.receives("/large");
+        server.receives(&laptop.write());
         laptop.wait_healthy();
         server.wait_healthy();
     });

@@ -1,6 +1,6 @@
 //! Reports on the sync sessions, and the calls that adjust their pace.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::{DatabaseId, VersionVector, WallTime};
 
@@ -97,6 +97,18 @@ impl<R> NetMachine<R> {
     #[doc(hidden, alias = "internal")]
     pub fn moving_links(&self) -> BTreeMap<PeerId, Moment> {
         self.sync.moving_links(self.now)
+    }
+
+    /// Those of [`Self::moving_links`] that have moved well after their stream opened. The start of a frame also crosses a path that drops
+    /// large packets.
+    #[doc(hidden, alias = "internal")]
+    pub fn steadily_moving_links(&self) -> BTreeSet<PeerId> {
+        let mut moving = self.moving_links();
+        moving.retain(|peer, moved| {
+            let link = self.links.get(peer);
+            link.is_some_and(|it| it.since + Moment::from_secs(3) <= *moved)
+        });
+        moving.into_keys().collect()
     }
 
     /// The connected peers that offer each of the `wanted` databases, whether it is open here, dropped or unknown.
