@@ -4,7 +4,8 @@
 //! is due. A renewal only makes that scan find nothing, so watchers need not be notified of it. Unwatched databases cost nothing.
 //!
 //! If the clock is set back, an expired value that has no tombstone yet is *revived*: reads show it again. The watcher then scans the
-//! interval by which the clock went back, and reports those values.
+//! interval by which the clock went back, and reports those values. A touch may have moved one out of that interval first, so the watcher
+//! also reads the log since its last round.
 
 use std::collections::BTreeMap;
 
@@ -48,6 +49,8 @@ pub(super) struct Expirations {
     due: Option<WallTime>,
     /// The clock reading against which expiry was last evaluated.
     pub(super) judged: WallTime,
+    /// The reader may take the values that expire up to this time for deleted.
+    hidden: WallTime,
     revival: Option<Revival>,
     /// The last scan found revived values, or has not finished looking for them.
     pub(super) is_reviving: bool,
@@ -65,6 +68,7 @@ impl Expirations {
             cursor: IndexPosition::before(WallTime(time.0.saturating_add(1))),
             due: Some(WallTime(0)),
             judged: time,
+            hidden: time,
             revival: None,
             is_reviving: false,
             with_losers: false,
@@ -99,6 +103,19 @@ impl Expirations {
         self.revival.is_some()
     }
 
+    /// Makes the next scan report the values that had expired by `latest`, if they are visible.
+    pub(super) fn revive_until(&mut self, latest: WallTime) {
+        self.judged = latest;
+        self.hidden = latest;
+    }
+
+    /// Whether the clock has gone back before an expiry that the reader may have seen. Returns `true` once for each such step.
+    pub(super) fn take_setback(&mut self, now: WallTime) -> bool {
+        let is_set_back = now < self.hidden;
+        self.hidden = self.hidden.min(now);
+        is_set_back
+    }
+
     fn judge_at(&mut self, now: WallTime) {
         let before = std::mem::replace(&mut self.judged, now);
         if now < before {
@@ -121,6 +138,7 @@ impl Expirations {
 
     /// Forgets what was reported, because the reader starts from a listing.
     pub(super) fn restart(&mut self) {
+        self.hidden = self.judged;
         self.due = Some(WallTime(0));
         self.is_reviving = false;
         self.reported.clear();
@@ -231,6 +249,10 @@ impl Expirations {
         let watched = if self.with_losers { usize::MAX } else { 1 };
         for expiry in row.visible(now).take(watched).filter_map(|it| it.expiry) {
             self.schedule(expiry, now);
+        }
+        let expired = row.siblings().iter().filter(|it| it.is_expired(now));
+        for expiry in expired.filter_map(|it| it.expiry) {
+            self.hidden = self.hidden.max(WallTime(expiry.unix_ms()));
         }
         let winner = winner.map(|winner| winner.dot);
         if row.dots().next() != winner {

@@ -269,9 +269,13 @@ impl Watcher {
         }
         let latest = recent.latest();
         self.latest = latest;
-        let needs_log = self.losers == Losers::InLog;
-        if needs_log {
+        let mut needs_log = self
+            .expirations
+            .as_ref()
+            .is_some_and(Expirations::has_revival);
+        if self.losers == Losers::InLog {
             self.losers = Losers::Reported;
+            needs_log = true;
         }
         if latest.revision <= self.at.revision {
             return false;
@@ -327,6 +331,13 @@ impl Watcher {
         now: WallTime,
         checked: WallTime,
     ) -> Result<Events, ReadError> {
+        if !self.in_round
+            && !self.reset
+            && let Some(expirations) = &mut self.expirations
+            && expirations.take_setback(now)
+        {
+            self.rewind(view)?;
+        }
         if self.keys.is_empty()
             && let Some(latest) = self.behind
             && !self.gather(view, latest)?
@@ -407,6 +418,22 @@ impl Watcher {
             needs_check,
             has_expired,
         })
+    }
+
+    /// Takes the changes since the last round from the log, up to the view's end, because [`Recent`] omits touches.
+    fn rewind<V: View>(&mut self, view: &V) -> Result<(), ReadError> {
+        let (revision, sum) = end_of(view, self.latest)?;
+        if revision > self.settled.revision {
+            self.keys.clear();
+            self.at = self.settled;
+            self.to = self.settled;
+            self.behind = Some(Position {
+                revision,
+                dot: None,
+                sum,
+            });
+        }
+        Ok(())
     }
 
     /// Restarts at this position, and emits a `Reset` event next because changes were missed.
@@ -535,7 +562,7 @@ impl Watcher {
     #[doc(hidden, alias = "internal")]
     pub fn report_revived(&mut self, latest: WallTime) {
         if let Some(expirations) = &mut self.expirations {
-            expirations.judged = latest;
+            expirations.revive_until(latest);
         }
     }
 }

@@ -139,3 +139,18 @@ fn resumed_watcher_gets_a_put_for_a_value_that_expired_only_elsewhere() {
     let mut resumed = node.resume(token).unwrap().expiring_after(WallTime(0));
     assert_eq!(node.told(&mut resumed), ["/k=x"]);
 }
+
+#[test]
+fn value_that_is_touched_just_after_a_corrected_clock_has_revived_it_is_reported() {
+    let mut node = Node::new(1);
+    node.put_for(["/k"], 1_000);
+    let mut live = node.watcher("/").expiring_after(NOW);
+    node.now.0 += 2_000;
+    assert_eq!(node.told(&mut live), ["/k-"]);
+    let mut listed = node.watcher("/").expiring_after(node.now);
+    assert!(node.told(&mut listed).is_empty());
+    node.now = NOW;
+    assert!(!node.touch("/k", 9_000).is_empty());
+    assert_eq!(node.told(&mut live), ["/k=x"]);
+    assert_eq!(node.told(&mut listed), ["/k=x"]);
+}
