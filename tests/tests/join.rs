@@ -162,6 +162,17 @@ fn bad_tokens_are_refused_with_their_reason_and_change_nothing() {
 }
 
 #[test]
+fn replica_keeps_its_name_when_it_joins_again() {
+    let first = Host::started(&["up"]);
+    let invite = || first.run(&["invite", "--replica", "default"]);
+    let mut till = Host::started(&["up", "--join", &invite(), "--fleet-name", "till-2"]);
+    till.0.stop();
+    till.start(&join(&invite()));
+    let replicas = first.run(&["replicas", "--json"]);
+    assert!(replicas.contains("\"till-2\""), "{replicas}");
+}
+
+#[test]
 fn racing_joiners_cannot_exceed_the_uses_of_a_token() {
     let first = Host::started(&["up"]);
     let token = first.run(&["invite", "--uses", "2"]);

@@ -1,9 +1,10 @@
-//! Keeps a standalone peer's name across restarts. As in a fleet, the name belongs to the identity, so a copy with a new one does not
-//! inherit it.
+//! Keeps the name of a standalone peer or an edge replica across restarts. As on a member, the name belongs to the identity, so a copy
+//! with a new one does not inherit it.
 
 use kvdb::Node;
 
-use crate::MemberName;
+use crate::join::Bootstrap;
+use crate::{MemberName, Replica};
 
 /// The local record, which has the peer id, a space and the name.
 const RECORD: &str = "name";
@@ -30,4 +31,21 @@ pub(super) async fn keep(
         Some(name)
     };
     kvdb::task::spawn_blocking(choose).await.ok().flatten()
+}
+
+/// The name to send with an invitation. An edge replica's name replaces the one that the fleet has recorded; `None` keeps that.
+pub(super) async fn for_invitation(
+    node: &Node,
+    bootstrap: &Bootstrap,
+    given: Option<MemberName>,
+    default: fn() -> Option<MemberName>,
+) -> Option<MemberName> {
+    if !matches!(bootstrap, Bootstrap::Join(token) if token.replica) {
+        given.or_else(default)
+    } else if Replica::is_enrolled(node.data_dir()) {
+        // Releases up to 0.7.0 saved no name, so only the fleet may know it.
+        keep(node.clone(), given, || None).await
+    } else {
+        keep(node.clone(), given, default).await
+    }
 }

@@ -183,7 +183,9 @@ impl Startup {
         let joins = !matches!(self.bootstrap, None | Some(Bootstrap::Found));
         let mut enrollment = None;
         if let Some(bootstrap) = self.bootstrap {
-            let name = self.name.clone().or_else(self.default_name);
+            let given = self.name.clone();
+            let name =
+                super::name::for_invitation(&node, &bootstrap, given, self.default_name).await;
             enrollment = Enrollment::obtain(&node, bootstrap, name).await?;
         }
         let is_new = enrollment.as_ref().is_some_and(Enrollment::is_new);
