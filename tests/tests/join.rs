@@ -173,6 +173,15 @@ fn replica_keeps_its_name_when_it_joins_again() {
 }
 
 #[test]
+fn invalid_name_of_a_site_gets_a_suggestion() {
+    let first = Host::started(&["up"]);
+    let refused = first.output(&["invite", "--replica", "default", "--site", "Büro"]);
+    let error = String::from_utf8_lossy(&refused.stderr);
+    assert!(error.contains("Buero"), "{error}");
+    assert_eq!(refused.status.code(), Some(2));
+}
+
+#[test]
 fn racing_joiners_cannot_exceed_the_uses_of_a_token() {
     let first = Host::started(&["up"]);
     let token = first.run(&["invite", "--uses", "2"]);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use hoarder::join::{Invitation, InvitationState, InviteError, InviteOptions, Seed};
-use hoarder::{MemberNames, ReplicaGrant};
+use hoarder::{MemberName, MemberNames, ReplicaGrant};
 use kvdb_client::api;
 
 use super::errors::in_registry;
@@ -47,8 +47,8 @@ fn options(request: &api::internal::InviteRequest) -> Result<InviteOptions, Prob
         options.addresses.push(address);
     }
     if let Some(site) = &request.site {
-        let invalid = |error| Problem::bad_request(format!("invalid site {site:?}: {error}"));
-        options.site = Some(site.parse().map_err(invalid)?);
+        let invalid = |error| Problem::bad_request(format!("site {site:?}: {error}"));
+        options.site = Some(MemberName::parse_with_advice(site).map_err(invalid)?);
     }
     let is_limited = request.writable.is_some() || request.add_only.is_some();
     if let Some(names) = &request.replica {
