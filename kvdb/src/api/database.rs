@@ -401,6 +401,11 @@ impl Database {
     /// # Errors
     /// The wait times out or the database is closed.
     pub async fn wait_for(&self, dot: Dot, timeout: Duration) -> Result<(), WaitError> {
+        if !self.0.shared.covers(&dot)
+            && let Some(net) = self.node().net()
+        {
+            net.demand(self.id());
+        }
         self.0
             .shared
             .wait_for(&dot, timeout)

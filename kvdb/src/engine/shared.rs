@@ -309,6 +309,11 @@ impl Shared {
         self.current.read().vv.clone()
     }
 
+    /// Whether the dot is merged here.
+    pub(crate) fn covers(&self, dot: &Dot) -> bool {
+        self.current.read().vv.covers(dot)
+    }
+
     /// Waits until the dot is merged here.
     pub(crate) async fn wait_for(&self, dot: &Dot, timeout: Duration) -> Result<(), WaitEnd> {
         let mut changed = self.changed.subscribe();
@@ -316,7 +321,7 @@ impl Shared {
             loop {
                 changed.mark_unchanged();
                 let closed = self.is_closed();
-                if self.current.read().vv.covers(dot) {
+                if self.covers(dot) {
                     return Ok(());
                 }
                 // The sender lives as long as this database.

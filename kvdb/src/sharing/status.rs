@@ -183,7 +183,7 @@ impl Groups {
         if let Some(net) = self.0.node.inner().net()
             && let Ok(copy) = self.0.copies.open(name).await
         {
-            net.demand(copy.id()).await;
+            net.demand(copy.id());
         }
     }
 

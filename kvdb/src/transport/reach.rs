@@ -71,9 +71,12 @@ impl NetHandle {
     }
 
     /// Dials the missing peers of a database soon, because a caller waits for them.
-    pub(crate) async fn demand(&self, database: DatabaseId) {
-        // Fails only if the network has stopped.
-        drop(self.commands.send(Command::Demand(database)).await);
+    pub(crate) fn demand(&self, database: DatabaseId) {
+        // Members wait for blocks often, and the driver would ignore their demand.
+        if self.gate.policy().rules.peers.is_empty() {
+            // A full queue must not delay the caller beyond its timeout. The backoff then applies as before.
+            drop(self.commands.try_send(Command::Demand(database)));
+        }
     }
 
     pub(crate) async fn latest_address(&self, peer: PeerId) -> Option<Multiaddr> {

@@ -56,6 +56,18 @@ fn wait_after_an_outage_makes_a_laptop_dial() {
 
 #[test]
 #[ignore = "needs root for network namespaces"]
+fn read_at_a_dot_after_an_outage_makes_a_laptop_dial() {
+    with_server(|home, laptop, server| {
+        outage(home);
+        // The server cannot dial the laptop, which is behind NAT.
+        let time = time_write(server, laptop);
+        println!("a read at a dot after an outage took {time:.1?}");
+        assert!(time <= ON_DEMAND, "{time:.1?}");
+    });
+}
+
+#[test]
+#[ignore = "needs root for network namespaces"]
 fn path_that_drops_large_packets_is_reported() {
     with_server(|home, laptop, server| {
         home.begin_outage("meta l4proto udp drop; meta length > 1400 drop");
