@@ -90,7 +90,7 @@ pub mod internal {
     pub use crate::access::groups::{GroupRules, Owner, StreamNumber, Subscribers};
     pub use crate::access::relaying::{Permit, RELAY_LOGIN};
     pub use crate::dead_values::last_dead_value;
-    pub use crate::discovery::failure::{DialCause, lookup_failure};
+    pub use crate::discovery::failure::{DialCause, find_lookup_failure, lookup_failure};
     pub use crate::discovery::machine::Change;
     pub use crate::discovery::reach::{
         HostNetwork, Interface, first_hop, interleave, is_mesh_vpn, is_public,

@@ -7,10 +7,12 @@ use crate::transport::OpenError as StreamError;
 use crdt::{Backoff, Zip215};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
+use kvdb_proto::internal::find_lookup_failure;
 use kvdb_sharing::{
     GroupError, GroupProtocol, REDEEM_TIMEOUT, Redeemer, Redemption, RedemptionStep, Response,
     Ticket, TicketAdmission,
 };
+use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
 use super::messages::{FIRST_TIMEOUT, ask};
@@ -30,27 +32,51 @@ pub(super) async fn redeem(node: &Node, ticket: &Ticket) -> Result<TicketAdmissi
     let pin = |peer| node.pin_connection(peer);
     let _pins: Vec<_> = redemption.writers().map(pin).collect();
     let began = crate::clock::now();
+    // The error of the latest dial to the issuer.
+    let dial_error = &Mutex::new(None::<String>);
+    let mut has_response = false;
     let mut calls = FuturesUnordered::new();
     loop {
         match redemption.step(began.elapsed()) {
             RedemptionStep::Ask(writer) => {
-                calls.push(async move { (writer.peer, ask_until_response(node, &writer).await) });
+                let errors = (writer.peer == ticket.issuer).then_some(dial_error);
+                calls.push(async move {
+                    (writer.peer, ask_until_response(node, &writer, errors).await)
+                });
             }
             RedemptionStep::Wait(until) => tokio::select! {
                 biased;
                 Some((by, response)) = calls.next() => {
+                    has_response = true;
                     redemption.responded(by, response, began.elapsed());
                 }
                 () = sleep(until.saturating_sub(began.elapsed())) => {}
             },
+            RedemptionStep::Done(Err(error)) if !has_response => {
+                let latest = dial_error.lock().take();
+                return Err(latest.as_deref().and_then(unresolved).unwrap_or(error));
+            }
             RedemptionStep::Done(outcome) => return outcome,
         }
     }
 }
 
+/// The error for a dial whose lookup has failed. The usual advice about the issuer and its firewall would not help.
+fn unresolved(dial_error: &str) -> Option<GroupError> {
+    let lookup = find_lookup_failure(dial_error)?;
+    let cause = format!(
+        "cannot reach the ticket's issuer: {lookup}; check this host's network and name server"
+    );
+    Some(GroupError::Unreachable { cause })
+}
+
 /// Retries until the writer responds. Tries an existing connection first, because a new one may be closed as a duplicate while it
 /// carries the request.
-async fn ask_until_response(node: &Node, writer: &Redeemer) -> Response {
+async fn ask_until_response(
+    node: &Node,
+    writer: &Redeemer,
+    dial_error: Option<&Mutex<Option<String>>>,
+) -> Response {
     let mut limit = Backoff::new(FIRST_TIMEOUT, REDEEM_TIMEOUT);
     let mut logged = None;
     let mut pause = Duration::ZERO;
@@ -60,7 +86,11 @@ async fn ask_until_response(node: &Node, writer: &Redeemer) -> Response {
             Ok(Err(_)) => sleep(std::mem::replace(&mut pause, RETRY_INTERVAL)).await,
             Err(_) => limit.increase(),
         }
-        if let Err(cause) = node.connect_any(writer.peer, &writer.addresses).await
+        let dialled = node.connect_any(writer.peer, &writer.addresses).await;
+        if let Some(latest) = dial_error {
+            *latest.lock() = dialled.as_ref().err().cloned();
+        }
+        if let Err(cause) = dialled
             && logged.as_ref() != Some(&cause)
         {
             tracing::info!(peer = %writer.peer, cause, "cannot reach a ticket's writer yet");

@@ -16,6 +16,12 @@ pub fn lookup_failure(name: &str, cause: &str) -> String {
     format!("{LOOKUP_FAILED} {}: {cause}", name.escape_default())
 }
 
+/// Finds the first result of [`lookup_failure`] in a list of dial errors.
+pub fn find_lookup_failure(causes: &str) -> Option<&str> {
+    let rest = causes.get(causes.find(LOOKUP_FAILED)?..)?;
+    rest.split("; ").next()
+}
+
 /// Why a peer or a relay cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DialCause {

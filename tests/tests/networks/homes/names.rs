@@ -85,6 +85,10 @@ fn advertised_name_of_a_subscriber_follows_the_name_server() {
     let line = format!("peer --p2p-advertise /dns/{NAME}/tcp/7071");
     net.server.start(&line);
     let mut laptop = net.start_early("peer");
+    let ticket = net.server.run("share notes");
+    let error = laptop.exits(3, &format!("subscribe {ticket}")).err;
+    assert_says(&error, FAILED_LOOKUP);
+    assert!(!error.contains("firewall"), "{error}");
     set_name_server(&laptop, Some(&net.homes[0]));
     net.server.share_with(&[&laptop]);
     net.relocate(&mut laptop);
