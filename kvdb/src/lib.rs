@@ -91,7 +91,7 @@ pub mod internal {
     pub use crate::shards::{IndexedDirectory, indexed_directories};
     pub use crate::transport::{EventLoop, LOGIN_REJECTED};
     pub use crate::transport::{Exchange, OpenError as StreamError};
-    pub use crate::transport::{RelayServer, has_ipv6};
+    pub use crate::transport::{RelayServer, has_ipv6, lookup};
     pub use kvdb_proto::clock::internal::Offset;
     pub use kvdb_proto::identity::peer_of;
     pub use kvdb_proto::internal::RelayAddress;

@@ -1,14 +1,12 @@
 //! Seed addresses and their resolution.
 
 use std::net::{IpAddr, SocketAddr};
-use std::time::Duration;
 
 use kvdb_proto::discovery::address::is_websocket;
 use multiaddr::{Multiaddr, Protocol};
 use thiserror::Error;
 
 const DEFAULT_PORT: u16 = 7071;
-const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Where to look for other nodes: `host`, `host:port` or a multiaddr. A DNS name stands for all its addresses.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -55,17 +53,15 @@ impl Seed {
             Some(Protocol::Dns6(name)) => (name, Some(false)),
             _ => return vec![self.0.clone()],
         };
-        let lookup = tokio::net::lookup_host((name.into_owned(), 0));
-        let mut found = match tokio::time::timeout(RESOLVE_TIMEOUT, lookup).await {
-            Ok(Ok(found)) => found.collect(),
-            _ => Vec::new(),
-        };
-        let ipv4 = ipv4.unwrap_or_else(|| found.iter().any(SocketAddr::is_ipv4));
-        found.retain(|socket| socket.is_ipv4() == ipv4);
+        // The dial of an unresolved name reports the failure.
+        let lookup = kvdb::internal::lookup(name.into_owned());
+        let mut found = lookup.await.unwrap_or_default();
+        let ipv4 = ipv4.unwrap_or_else(|| found.iter().any(IpAddr::is_ipv4));
+        found.retain(|ip| ip.is_ipv4() == ipv4);
         if found.is_empty() {
             return vec![self.0.clone()];
         }
-        let address = |socket: SocketAddr| self.0.replace(0, |_| Some(socket.ip().into()));
+        let address = |ip: IpAddr| self.0.replace(0, |_| Some(ip.into()));
         found.into_iter().filter_map(address).collect()
     }
 }

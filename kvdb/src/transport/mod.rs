@@ -53,6 +53,7 @@ pub(crate) use gate::GateControl;
 pub use handle::{DialError, DurableChange, DurableChanges, NetHandle};
 pub use interfaces::has_ipv6;
 pub use links::OpenError;
+pub use names::lookup;
 pub use options::{DialOptions, NetworkError, NetworkKey, NetworkOptions};
 pub(crate) use options::{check_advertised, check_relay};
 pub use proxy::{LOGIN_REJECTED, Proxy};

@@ -33,7 +33,10 @@ const DNSADDR_TIMEOUT: Duration = Duration::from_secs(20);
 static LOOKUPS: Semaphore = Semaphore::const_new(64);
 
 /// The addresses of a host, in the system's order of preference.
-pub(super) async fn lookup(name: String) -> io::Result<Vec<IpAddr>> {
+///
+/// # Errors
+/// The name is unknown, or no name server responds in time.
+pub async fn lookup(name: String) -> io::Result<Vec<IpAddr>> {
     let found = async {
         let permit = LOOKUPS.acquire().await.map_err(io::Error::other)?;
         let (reply, response) = oneshot::channel();

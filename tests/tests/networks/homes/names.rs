@@ -118,3 +118,21 @@ fn name_of_a_member_follows_an_edge_replicas_name_server() {
     net.relocate(&mut till);
     exchange(&till, &net.server);
 }
+
+#[test]
+#[ignore = "needs root for network namespaces"]
+fn seed_of_a_forming_fleet_is_resolved_by_the_second_name_server() {
+    let net = Named::new();
+    let mut laptop = net.homes[0].laptop();
+    // The server has no name server, and its refusals are dropped.
+    laptop.block("ip protocol icmp");
+    let server = &net.server.host.address;
+    let gateway = net.homes[0].gateway();
+    let text = format!("nameserver {server}\nnameserver {gateway}\noptions timeout:6\n");
+    std::fs::write(laptop.host.node.path("resolv.conf"), text).unwrap();
+    laptop.spawn(&format!(
+        "up --data-dir data --fleet-secret a-secret-for-this-test --fleet-seeds {NAME} --fleet-expect 2"
+    ));
+    let node = &laptop.host.node;
+    node.wait_log(&format!("seed=/ip4/{server}/tcp/7071"));
+}
