@@ -82,6 +82,12 @@ def test_misplaced_invitation_is_not_shown(node: Node) -> None:
         assert ("kvdb1_secret" in shown, "KVDB_FLEET_JOIN" in shown) == (False, True), shown
 
 
+def test_invitation_says_from_where_it_works(cluster: Cluster) -> None:
+    first, _, _ = cluster.fleet(3)
+    assert "only on the member's network, at 10.0.0.1;" in terminal(first, "invite --address 10.0.0.1")
+    assert "only on" not in terminal(first, "invite --address 203.0.113.1")
+
+
 def test_interrupted_write_reports_its_request_id(cluster: Cluster) -> None:
     laptop, phone = pair(cluster, "laptop", "phone")
     phone.kill()

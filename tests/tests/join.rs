@@ -182,6 +182,16 @@ fn invalid_name_of_a_site_gets_a_suggestion() {
 }
 
 #[test]
+fn joiner_that_cannot_reach_the_issuer_says_from_where_the_invitation_works() {
+    let mut first = Host::started(&["up"]);
+    let token = first.run(&["invite"]);
+    first.0.stop();
+    let mut joiner = Host::new();
+    joiner.spawn(&join(&token));
+    joiner.0.wait_log("works only on the member's machine");
+}
+
+#[test]
 fn racing_joiners_cannot_exceed_the_uses_of_a_token() {
     let first = Host::started(&["up"]);
     let token = first.run(&["invite", "--uses", "2"]);

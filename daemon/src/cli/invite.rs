@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use hoarder::internal::TicketReach;
 use hoarder::join::{InvitationId, InviteOptions, Token};
 use kvdb_client::api::internal::InviteRequest;
 use kvdb_client::api::{Invitation, Invited};
@@ -124,6 +125,11 @@ fn create(args: InviteArgs) -> Result<(), Failure> {
             invited.id,
             super::table::period(ttl)
         ));
+        if let Ok(token) = invited.token.parse::<Token>()
+            && let Some(limit) = TicketReach::limit_of_invitation(&token.addresses)
+        {
+            note(limit);
+        }
     }
     Ok(())
 }

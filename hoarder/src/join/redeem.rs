@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use hoarder_proto::join::{JoinRefusal, Request, Response, Roster, Token};
 use kvdb::Node;
+use kvdb_proto::discovery::HANDSHAKE_HINT;
+use kvdb_sharing::TicketReach;
 use tokio::time::{sleep, timeout};
 
 use super::JoinError;
@@ -50,12 +52,21 @@ pub(super) async fn redeem(
 
 /// Fails if the attempt should be repeated.
 async fn attempt(node: &Node, token: &Token, request: &Request) -> Result<Response, String> {
-    node.connect_any(token.issuer, &token.addresses).await?;
+    let connected = node.connect_any(token.issuer, &token.addresses).await;
+    connected.map_err(|cause| with_reach(cause, token))?;
     match exchange::request(node, token.issuer, request)
         .await?
         .response
     {
         Response::Refused(refusal @ JoinRefusal::Unavailable) => Err(refusal.to_string()),
         response => Ok(response),
+    }
+}
+
+/// Adds from where the invitation works to a dial error, unless the dial has reached a host.
+fn with_reach(cause: String, token: &Token) -> String {
+    match TicketReach::limit_of_invitation(&token.addresses) {
+        Some(limit) if !cause.contains(HANDSHAKE_HINT) => format!("{cause}; {limit}"),
+        _ => cause,
     }
 }

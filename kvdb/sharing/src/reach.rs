@@ -1,4 +1,4 @@
-//! Tells users from which networks a ticket works, judging by its addresses.
+//! Tells users from which networks a ticket or an invitation works, judging by its addresses.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -64,7 +64,30 @@ impl TicketReach {
     /// `None` for a ticket that needs no connection.
     pub fn of(ticket: &Ticket) -> Option<Self> {
         // The other writers' addresses may be out of date, and count only while those writers run.
-        let all = || ticket.addresses.iter();
+        let other_writers = ticket.voucher().map_or(0, |it| it.writers.len());
+        Self::at(&ticket.addresses, other_writers)
+    }
+
+    /// Where a fleet's invitation with these addresses works, and the remedy. `None` if it may work from other networks.
+    pub fn limit_of_invitation(addresses: &[Multiaddr]) -> Option<String> {
+        // The new node must reach the member directly.
+        let direct = addresses.iter().filter(|it| !is_relayed(it));
+        let found = Self::at(&direct.cloned().collect::<Vec<_>>(), 0)?;
+        let remedy = match found.reach {
+            Reachability::Public | Reachability::Relayed | Reachability::Vpn => return None,
+            Reachability::Ipv6 | Reachability::Network => {
+                "for another network, create one with `kvdb invite --address HOST:PORT`"
+            }
+            Reachability::Machine => {
+                "for another machine, check that member's `p2p.listen`, and create a new one"
+            }
+        };
+        let place = found.place("the member's");
+        Some(format!("the invitation works {place}; {remedy}"))
+    }
+
+    fn at(addresses: &[Multiaddr], other_writers: usize) -> Option<Self> {
+        let all = || addresses.iter();
         let reach = all().map(Reachability::of).min()?;
         let mut listed = BTreeSet::new();
         let hosts = all()
@@ -89,23 +112,24 @@ impl TicketReach {
             reach,
             hosts,
             port,
-            other_writers: ticket.voucher().map_or(0, |it| it.writers.len()),
+            other_writers,
         })
     }
 
-    fn place(&self) -> String {
+    /// `whose` comes before "network" or "machine", as "this" does.
+    fn place(&self, whose: &str) -> String {
         let hosts = &self.hosts;
         match self.reach {
             Reachability::Public => format!("from any network, at {hosts}"),
             Reachability::Relayed => format!("from any network, through the relay at {hosts}"),
             Reachability::Vpn => {
-                format!("on this network, and from the devices of your mesh VPN at {hosts}")
+                format!("on {whose} network, and from the devices of your mesh VPN at {hosts}")
             }
             Reachability::Ipv6 => format!(
-                "only on this network, unless the router admits IPv6 connections to {hosts}"
+                "only on {whose} network, unless the router admits IPv6 connections to {hosts}"
             ),
-            Reachability::Network => format!("only on this network, at {hosts}"),
-            Reachability::Machine => "only on this machine".to_owned(),
+            Reachability::Network => format!("only on {whose} network, at {hosts}"),
+            Reachability::Machine => format!("only on {whose} machine"),
         }
     }
 
@@ -121,7 +145,7 @@ impl TicketReach {
     pub fn notes(&self) -> Vec<String> {
         let mut lines = vec![format!(
             "the ticket works {}, while {} is running",
-            self.place(),
+            self.place("this"),
             self.writers("this node")
         )];
         match self.reach {
@@ -146,5 +170,28 @@ impl TicketReach {
             Reachability::Machine => "The ticket works only on the issuer's machine. If that is this one, start it; if not, check its network connection and `p2p.listen`, and get a new ticket".to_owned(),
         };
         format!("cannot reach {writers} at {hosts}. {advice}")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn invitation_has_a_limit_unless_it_has_a_direct_public_address() {
+        let relay = crate::testing::member(1);
+        let circuit = format!("/ip4/203.0.113.2/tcp/1/p2p/{relay}/p2p-circuit");
+        let mut addresses: Vec<Multiaddr> = Vec::new();
+        for (address, expected) in [
+            ("/ip4/127.0.0.1/tcp/1", "only on the member's machine"),
+            ("/ip4/10.0.0.1/tcp/1", "network, at 10.0.0.1;"),
+            (&circuit, "--address"),
+        ] {
+            addresses.push(address.parse().unwrap());
+            let limit = TicketReach::limit_of_invitation(&addresses).unwrap();
+            assert!(limit.contains(expected), "{limit}");
+        }
+        addresses.push("/ip4/203.0.113.1/tcp/1".parse().unwrap());
+        assert_eq!(TicketReach::limit_of_invitation(&addresses), None);
     }
 }
