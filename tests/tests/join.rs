@@ -129,9 +129,11 @@ fn invited_nodes_get_the_data_restart_and_outlive_the_founder() {
 fn bad_tokens_are_refused_with_their_reason_and_change_nothing() {
     let first = Host::started(&["up"]);
     let expired = first.run(&["invite", "--ttl", "1ms"]);
-    let [used, revoked, good] = [(); 3].map(|()| first.run(&["invite"]));
+    let [used, revoked, piped, good] = [(); 4].map(|()| first.run(&["invite"]));
     let second = Host::started(&join(&used));
     second.run(&["invite", "revoke", &revoked]);
+    let done = harness::output(&mut second.0.cli(&["invite", "revoke", "-"]), &piped);
+    assert!(done.status.success(), "{done:?}");
     let mut wrong: hoarder::join::Token = good.parse().unwrap();
     wrong.secret.0[0] ^= 1;
 
@@ -140,7 +142,7 @@ fn bad_tokens_are_refused_with_their_reason_and_change_nothing() {
         .lines()
         .filter_map(|line| line.split(' ').nth(2))
         .collect();
-    assert_eq!(states, ["expired", "used", "revoked", "active"]);
+    assert_eq!(states, ["expired", "used", "revoked", "revoked", "active"]);
     let mut joiner = Host::new();
     for (token, reason) in [
         ("hello", "not an invitation"),
@@ -149,6 +151,7 @@ fn bad_tokens_are_refused_with_their_reason_and_change_nothing() {
         (&expired, "has expired"),
         (&used, "already used"),
         (&revoked, "was revoked"),
+        (&piped, "was revoked"),
     ] {
         joiner.assert_refused(&join(token), reason);
         assert!(!joiner.0.log().contains(token));

@@ -1,5 +1,6 @@
 //! `kvdb invite`.
 
+use std::path::Path;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
@@ -10,9 +11,11 @@ use kvdb_client::api::{Invitation, Invited};
 
 use super::durations::duration;
 use super::failure::Failure;
+use super::input::read_bounded;
 use super::output::{is_terminal, note, print, print_json, print_lines};
 use super::server_flags::{ServerArgs, ShowArgs};
 use super::table::{Table, date};
+use crate::limits::MAX_TICKET_BODY_BYTES;
 
 pub(super) const EXAMPLES: &str = "\
 The member that creates an invitation must be reachable when it is used.
@@ -76,7 +79,7 @@ enum InviteCommand {
     List(ShowArgs),
     /// Revoke an invitation; nodes that have used it stay
     Revoke {
-        /// The invitation's id or text
+        /// The invitation's id or text; `-` is standard input
         invitation: String,
         #[command(flatten)]
         server: ServerArgs,
@@ -88,17 +91,25 @@ pub(super) fn invite(args: InviteArgs) -> Result<(), Failure> {
         None => create(args),
         Some(InviteCommand::List(show)) => list(show),
         Some(InviteCommand::Revoke { invitation, server }) => {
-            // Parsed here, so that no token ends up in a URL.
-            let id = invitation
-                .parse::<InvitationId>()
-                .or_else(|_| invitation.parse::<Token>().map(|token| token.id()))
-                .map_err(|_| {
-                    Failure::bad_input("expected an invitation, or an id from `kvdb invite list`")
-                })?;
+            let id = read_id(invitation)?;
             server.client()?.revoke_invitation(&id.to_string())?;
             print(format!("invitation {id} revoked"))
         }
     }
+}
+
+/// The CLI derives the id, so that no invitation ends up in a URL.
+fn read_id(argument: &str) -> Result<InvitationId, Failure> {
+    let text = if argument == "-" {
+        let bytes = read_bounded(Path::new("-"), MAX_TICKET_BODY_BYTES, "the invitation")?;
+        String::from_utf8_lossy(&bytes).into_owned()
+    } else {
+        argument.to_owned()
+    };
+    text.trim()
+        .parse::<InvitationId>()
+        .or_else(|_| text.parse::<Token>().map(|token| token.id()))
+        .map_err(|_| Failure::bad_input("expected an invitation, or an id from `kvdb invite list`"))
 }
 
 fn create(args: InviteArgs) -> Result<(), Failure> {
