@@ -346,6 +346,10 @@ fn ticket_is_in_no_log_and_no_error() {
         assert!((400..500).contains(&response.status), "{response:?}");
         errors.push(response.text());
     }
+    let path = format!("/v1/tokens/{ticket}");
+    let response = b.request("DELETE", &path, String::new()).unwrap();
+    assert_eq!(response.status, 404, "{response:?}");
+    errors.push(response.text());
     // A repeated command finds the issuer connected.
     for _ in 0..4 {
         subscribe(&b, &ticket);

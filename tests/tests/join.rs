@@ -195,6 +195,21 @@ fn joiner_that_cannot_reach_the_issuer_says_from_where_the_invitation_works() {
 }
 
 #[test]
+fn invitation_in_a_path_is_in_no_log_and_no_error() {
+    let mut first = Host::started(&["up"]);
+    let token = first.run(&["invite"]);
+    let start = &token[..30];
+    for route in ["fleet/invitations", "invitations", "tokens"] {
+        let path = format!("/v1/{route}/{token}");
+        let response = first.0.request("DELETE", &path, String::new()).unwrap();
+        assert!(response.status >= 400, "{response:?}");
+        assert!(!response.text().contains(start), "{response:?}");
+    }
+    first.0.stop();
+    assert!(!first.0.log().contains(start));
+}
+
+#[test]
 fn racing_joiners_cannot_exceed_the_uses_of_a_token() {
     let first = Host::started(&["up"]);
     let token = first.run(&["invite", "--uses", "2"]);

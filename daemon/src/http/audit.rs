@@ -7,7 +7,6 @@ use axum::http::{Method, StatusCode, Uri};
 use super::call::Exchange;
 use super::params::decode;
 use crate::config::Scope;
-use crate::service::groups::has_ticket;
 
 const MAX_PATH_CHARS: usize = 256;
 
@@ -35,7 +34,7 @@ impl Drop for Audit<'_> {
             // The query is left out because it may contain keys.
             let parts = self.uri.path().split('/').take(MAX_PATH_CHARS).map(|part| {
                 let text = decode(part).unwrap_or(part.into());
-                let is_secret = caller.is_secret(&text) || has_ticket(&text);
+                let is_secret = caller.is_secret(&text);
                 if is_secret { "(hidden)" } else { part }
             });
             let path: String = parts

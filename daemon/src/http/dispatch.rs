@@ -97,10 +97,12 @@ async fn route(exchange: Arc<Exchange>, mut request: Request<Body>) -> Response 
 /// Replaces the router's empty 404 or 405 with a problem document.
 fn no_route(method: &Method, path: &str, refusal: &Response) -> Response {
     let Some(allowed) = refusal.headers().get(header::ALLOW) else {
-        let path: String = path.chars().take(100).collect();
-        let detail = if has_ticket(&path) {
+        let detail = if has_ticket(path) {
             "a ticket belongs in the body of POST /v1/subscriptions".to_owned()
+        } else if path.split('/').any(Caller::resembles_secret) {
+            "there is no such route; the path is not shown because it may contain an invitation or a token".to_owned()
         } else {
+            let path: String = path.chars().take(100).collect();
             format!("there is no route {path:?}")
         };
         return Problem::new(Code::RouteNotFound, detail).into_response();

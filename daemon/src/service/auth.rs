@@ -17,6 +17,7 @@ use super::backend::Service;
 use super::budget::Usage;
 use super::credential::{Credential, SECRET_PREFIX, Source};
 use super::grant::{Grant, Target};
+use super::groups::has_ticket;
 use super::timeliness::{RETRY_WINDOW, Window};
 use crate::config::Scope;
 use crate::limits::{REJECTION_LOG_INTERVAL, STARTUP_SYNC_GRACE};
@@ -418,11 +419,15 @@ impl Caller {
 
     /// Whether a text may be a secret, which must stay out of logs and errors.
     pub(crate) fn is_secret(&self, text: &str) -> bool {
+        Self::resembles_secret(text) || self.service.tokens.keyring.find(text).is_some()
+    }
+
+    /// Whether a text looks like a generated token, an invitation or a ticket.
+    pub(crate) fn resembles_secret(text: &str) -> bool {
         // Short texts with these prefixes are names.
         let lower_case = text.to_ascii_lowercase();
         let generated = [SECRET_PREFIX, "kvdb1_"].map(|prefix| lower_case.contains(prefix));
-        (generated.contains(&true) && text.len() > 32)
-            || self.service.tokens.keyring.find(text).is_some()
+        (generated.contains(&true) && text.len() > 32) || has_ticket(text)
     }
 
     /// Logs that the client was refused for its token, at a bounded rate.
