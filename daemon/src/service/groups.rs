@@ -325,7 +325,7 @@ fn find<'a>(
     match found[..] {
         [peer] => Ok(peer),
         [] => Err(no_subscriber(format!(
-            "no subscriber has this name, or a peer id that starts or ends with it (give at least {MIN_ID_CHARS} characters); see `kvdb subscribers`"
+            "no subscriber has this name, or a peer id that starts or ends with it (give at least {MIN_ID_CHARS} characters); see `kvdb subscribers NAME`"
         ))),
         _ => Err(Problem::bad_request(format!(
             "several subscribers match; give one of the peer ids {}",

@@ -84,7 +84,7 @@ pub enum GroupError {
     )]
     Removed(DatabaseName),
     /// The peer is not in the group.
-    #[error("{0} is not a subscriber; see `kvdb subscribers`")]
+    #[error("{0} is not a subscriber; see `kvdb subscribers NAME`")]
     NoSubscriber(PeerId),
     /// The request is no valid restriction: it targets this node itself, or would grant the right to write.
     #[error(

@@ -204,7 +204,7 @@ impl Shards {
             if stats.pending_blocks + stats.conflicts > 0 {
                 sample.findings.add(Reason::Quarantine, || {
                     let message = format!(
-                        "database {name} has {} blocks with missing dependencies and {} that contradict merged blocks; see `kvdb quarantine`",
+                        "database {name} has {} blocks with missing dependencies and {} that contradict merged blocks; see `kvdb quarantine {name}`",
                         stats.pending_blocks, stats.conflicts
                     );
                     (Subject::database(name), message)
@@ -265,7 +265,7 @@ impl Shards {
                 let name = record.name;
                 if let Some(cause) = shard.damage(&record.id) {
                     sample.findings.add(Reason::DatabaseUnavailable, || {
-                        let message = format!("cannot open database {name}: {cause}; replace it with `kvdb verify --from PEER --repair --lose`");
+                        let message = format!("cannot open database {name}: {cause}; replace it with `kvdb verify --db {name} --from PEER --repair --lose`");
                         (Subject::database(&name), message)
                     });
                 } else if let Some(cause) = corrupt.get(&record.id) {

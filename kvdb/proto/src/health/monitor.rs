@@ -283,7 +283,7 @@ fn check_link(health: &PeerHealth, peer: &PeerSample, sample: &Sample, findings:
         let others = || sample.members.iter().flat_map(BTreeMap::values);
         let up = 1 + others().filter(|it| it.reachable).count();
         let advice = if 2 * up > others().count() {
-            "; start it, or run `kvdb members forget` if it is lost"
+            "; start it, or run `kvdb members forget PEER` if it is lost"
         } else {
             "; start it, or check the network, since no majority of the members is reachable"
         };
@@ -352,7 +352,7 @@ fn check_pair(pair: &ReplicaPair, lag: &Lag, now: Moment) -> Option<(Reason, &'s
     } else {
         Some((
             Reason::SyncStalled,
-            "the peer's blocks are not being merged here; check this node's disk and `kvdb quarantine`",
+            "the peer's blocks are not being merged here; check this node's disk and `kvdb quarantine NAME`",
         ))
     }
 }
