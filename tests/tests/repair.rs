@@ -467,7 +467,9 @@ fn unreadable_database_blocks_no_other_and_is_rebuilt_from_a_peer() {
         let repair = ["verify", "--repair", "--from", &peer, "--db", name];
         let (code, _, err) = run_retrying(&a, &repair);
         assert!(
-            code == Some(2) && err.contains("the local version vector is unreadable"),
+            code == Some(2)
+                && err.contains("the local version vector is unreadable")
+                && err.contains("--lose"),
             "{code:?} {err}"
         );
         let (code, out, err) = run_retrying(&a, &[&repair[..], &["--lose"]].concat());

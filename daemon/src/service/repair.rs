@@ -3,8 +3,8 @@
 use futures::stream::BoxStream;
 use hoarder::internal::SalvageFile;
 use kvdb::{
-    CompareState, Comparison, Damage, Database, DatabaseName, PeerId, RepairError, RepairLoss,
-    Side, Verified,
+    CompareState, Comparison, Damage, Database, DatabaseName, PeerId, RepairError, RepairFailure,
+    RepairLoss, Side, Verified,
 };
 use kvdb_client::api;
 use serde::{Deserialize, Serialize};
@@ -18,6 +18,9 @@ use super::maintenance::with_progress;
 use super::strings;
 use crate::config::Scope;
 use crate::problem::Problem;
+
+const REPLACE_HOLDER: &str =
+    "run `kvdb drain --wait 10m`, then `kvdb drain --undo` to get a new copy";
 
 enum Replica {
     Open(Database),
@@ -112,10 +115,9 @@ pub(crate) async fn repair(
     let in_fleet = service.member_id().is_some();
     let replica = replica(service, name).await?;
     if in_fleet && loss == RepairLoss::Accept && matches!(replica, Replica::Open(_)) {
-        return Err(Problem::bad_request(
-            "cannot repair a fleet holder in place; run `kvdb drain --wait 10m`, then \
-             `kvdb drain --undo` to get a new copy",
-        ));
+        return Err(Problem::bad_request(format!(
+            "a fleet holder may not discard writes; omit --lose, or {REPLACE_HOLDER}"
+        )));
     }
     let node = service.node.clone();
     let owned = name.clone();
@@ -125,14 +127,16 @@ pub(crate) async fn repair(
     let mut document = api::Repaired::default();
     let (saved_keys, unreadable) = if let Replica::Open(database) = replica {
         let done = database.repair(from, loss, file).await;
-        let done = done.inspect_err(|_| SalvageFile::remove_if_empty(&path))?;
+        let done = done.inspect_err(|_| SalvageFile::remove_if_empty(&path));
+        let done = done.map_err(|error| with_remedy(error, in_fleet))?;
         document.repaired = Some(true);
         document.verified = Some(report(&done.verified));
         document.compared = Some(done.compared.as_ref().map(comparison));
         (done.saved, done.unreadable)
     } else {
         let done = service.node.begin_anew(name, from, loss, file).await;
-        let done = done.inspect_err(|_| SalvageFile::remove_if_empty(&path))?;
+        let done = done.inspect_err(|_| SalvageFile::remove_if_empty(&path));
+        let done = done.map_err(|error| with_remedy(error, in_fleet))?;
         // A fleet reopens its replicas itself.
         if !in_fleet {
             service.node.database(name).await?;
@@ -151,6 +155,23 @@ pub(crate) async fn repair(
         },
         ..document
     })
+}
+
+/// Says how to continue after a refusal to lose writes. A member may accept the loss only for a copy that does not open.
+fn with_remedy(error: RepairError, in_fleet: bool) -> Problem {
+    let remedy = match &error {
+        RepairError::Failed(RepairFailure::Lacking(_)) if in_fleet => {
+            format!("; repeat it once the peer has caught up, or {REPLACE_HOLDER}")
+        }
+        RepairError::Failed(RepairFailure::Lacking(_)) => {
+            "; repair from another peer, or accept the loss with --lose".to_owned()
+        }
+        RepairError::NotKnown => ", with --lose".to_owned(),
+        _ => String::new(),
+    };
+    let mut problem = Problem::from(error);
+    problem.detail.push_str(&remedy);
+    problem
 }
 
 pub(crate) fn report(verified: &Verified) -> api::Verified {
