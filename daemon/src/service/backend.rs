@@ -158,6 +158,9 @@ impl Service {
         self.kvdb.fleet().ok_or_else(|| {
             let detail = if self.edge().is_some() {
                 "this node is an edge replica; send the request to a member of the fleet"
+            } else if self.kvdb.groups().is_ok() {
+                // `kvdb up` refuses the directory of a node that has peers.
+                "this node is not in a fleet; share a database with `kvdb share`, or start a fleet with `kvdb up` in another data directory"
             } else {
                 "this node is not in a fleet; start it with `kvdb up`, or set fleet.members"
             };

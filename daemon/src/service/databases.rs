@@ -102,7 +102,11 @@ pub(crate) async fn create(
         _ => return Err(PartitionError::OutOfRange.into()),
     };
     if has_body && partitioning.is_none() {
-        let detail = "creating a database takes no body except its partitioning; to write a key, use …/keys/{key}";
+        let detail = if settings == api::DatabaseSettings::default() {
+            "creating a database takes no body except its partitioning; to write a key, use …/keys/{key}"
+        } else {
+            "this node is not in a fleet, so a database has no holders or durability of its own; omit those settings"
+        };
         service.fleet().map_err(|_| Problem::bad_request(detail))?;
     }
     create_with(service, name, &settings, partitioning).await

@@ -76,6 +76,22 @@ impl From<GroupError> for Problem {
     }
 }
 
+/// The groups of a standalone peer, or the reason why this kind of node has none.
+fn groups_of(service: &Service) -> Result<&Groups, Problem> {
+    service.kvdb.groups().map_err(|error| {
+        let detail = if service.member_id().is_some() {
+            "this node is a fleet member, so it has no tickets or subscriptions; admit another node with `kvdb invite`"
+        } else if service.edge().is_some() {
+            "this node is an edge replica, so it has no tickets or subscriptions; change its databases with `kvdb replicas grant` on a member"
+        } else {
+            "this node has no network, so it has no tickets or subscriptions; start it with `kvdb peer`, and leave p2p.enabled on"
+        };
+        let mut problem = Problem::from(error);
+        detail.clone_into(&mut problem.detail);
+        problem
+    })
+}
+
 fn no_subscriber(detail: String) -> Problem {
     titled(Code::NoMember, "No such subscriber", detail)
 }
@@ -86,7 +102,7 @@ async fn change<T: Send + 'static, F: Future<Output = Result<T, Problem>> + Send
     service: &Service,
     change: impl FnOnce(Groups) -> F,
 ) -> Result<T, Problem> {
-    let change = change(service.kvdb.groups()?.clone());
+    let change = change(groups_of(service)?.clone());
     let slot = caller.slot(Resource::Waits).await?;
     let task = tokio::spawn(async move {
         let _slot = slot;
@@ -138,7 +154,7 @@ pub(crate) async fn tickets(caller: &Caller, name: &DatabaseName) -> Result<api:
     let service = caller.authorize_in(Scope::Admin, name, Target::Database)?;
     let mut document = api::Tickets::default();
     document.database = name.to_string();
-    for ticket in service.kvdb.groups()?.tickets(name).await? {
+    for ticket in groups_of(service)?.tickets(name).await? {
         let mut entry = api::IssuedTicket::default();
         entry.expires_ms = ticket.expires_ms;
         entry.id = ticket.id.to_string();
@@ -186,7 +202,7 @@ pub(crate) async fn status(
     confirmed: bool,
 ) -> Result<api::Subscription, Problem> {
     let service = caller.authorize_in(Scope::Read, name, Target::Database)?;
-    let groups = service.kvdb.groups()?;
+    let groups = groups_of(service)?;
     let mut document = if confirmed {
         let _slot = caller.slot(Resource::Waits).await?;
         document(groups.confirmed_status(name).await?)
@@ -214,7 +230,7 @@ pub(crate) async fn wait_sent(
     timeout: Duration,
 ) -> Result<api::Waited, Problem> {
     let service = caller.authorize_in(Scope::Read, name, Target::NoKeys)?;
-    let groups = service.kvdb.groups()?;
+    let groups = groups_of(service)?;
     let _slot = caller.slot(Resource::Waits).await?;
     let sent = groups.wait_sent(name, recipients, timeout);
     match service.unless_stopping(sent).await? {

@@ -26,6 +26,17 @@ fn notes(node: &TestNode, line: &str) -> String {
     String::from_utf8(output.stderr).unwrap()
 }
 
+/// Checks the exit code and a part of the error of a command that fails.
+#[track_caller]
+fn refuses(node: &TestNode, line: &str, code: i32, advice: &str) {
+    let (exit, error) = failed(&node.kvdb(&words(line), b""));
+    assert!(exit == code && error.contains(advice), "{line}: {error}");
+}
+
+fn peer() -> TestNode {
+    TestNode::make("", "listen = [\"/ip4/127.0.0.1/tcp/0\"]\nallow = []")
+}
+
 #[test]
 fn settings_that_tolerate_no_failure_warn_until_they_are_changed() {
     let fleet = TestNode::fleet(3);
@@ -232,7 +243,7 @@ fn refusing_once(code: Code, then: Value) -> String {
 
 #[test]
 fn wait_can_exceed_the_limit_of_one_request() {
-    let node = TestNode::make("", "listen = [\"/ip4/127.0.0.1/tcp/0\"]\nallow = []");
+    let node = peer();
     stdout(&node, "share d");
     let put = node.db("PUT", "keys/a", b"1");
     let line = format!("wait --wait 2m {}", put.header("kvdb-dot").unwrap());
@@ -257,4 +268,13 @@ fn verification_streams_its_progress_before_the_report() {
             json!({"end": report})
         ]
     );
+}
+
+#[test]
+fn command_for_another_kind_of_node_gets_advice_for_this_one() {
+    refuses(&TestNode::start(), "share d", 2, "p2p.enabled");
+    refuses(&TestNode::fleet(1)[0], "share d", 2, "is a fleet member");
+    let node = peer();
+    refuses(&node, "invite", 2, "`kvdb share`");
+    refuses(&node, "db create new --holders 3", 2, "omit those settings");
 }
