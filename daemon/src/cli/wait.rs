@@ -46,7 +46,11 @@ pub(super) fn wait(args: &WaitArgs) -> Result<(), Failure> {
             in_steps(args.wait, |time| database.wait_for(dot, args.holders, time))?
         }
         (None, None) if args.holders.is_none() => return wait_for_all(args),
-        (None, None) => return Err(Failure::bad_input("give a dot or --peer")),
+        (None, None) => {
+            return Err(Failure::bad_input(
+                "--holders counts the copies of one write; give its dot, which `kvdb put --json` prints",
+            ));
+        }
     };
     print_lines(waited.holders.unwrap_or_default())
 }

@@ -278,3 +278,13 @@ fn command_for_another_kind_of_node_gets_advice_for_this_one() {
     refuses(&node, "invite", 2, "`kvdb share`");
     refuses(&node, "db create new --holders 3", 2, "omit those settings");
 }
+
+#[test]
+fn wait_says_why_it_has_nothing_to_wait_for() {
+    refuses(&TestNode::start(), "wait", 2, "has no network");
+    let node = peer();
+    refuses(&node, "wait --holders 2", 2, "give its dot");
+    refuses(&node, "wait --wait 50ms", 3, "another database");
+    stdout(&node, "share d");
+    assert!(notes(&node, "wait --wait 2m").contains("no other node subscribes to d"));
+}

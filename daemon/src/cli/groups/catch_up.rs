@@ -28,15 +28,18 @@ pub(in crate::cli) fn wait(args: &WaitArgs, timeout: Duration) -> Result<(), Fai
     let began = Instant::now();
     let status = match in_steps(timeout, |_| client.database(name).subscription()) {
         Err(error) if matches!(error.code(), Some(Code::NoNetwork | Code::RouteNotFound)) => {
-            return Err(Failure::bad_input(
-                "give a dot or --peer; this node is not an edge replica, or a standalone peer with a network",
-            ));
+            return Err(without_group(&client, error.code()));
         }
         status => status?,
     };
     let left = || timeout.saturating_sub(began.elapsed());
     let status = follow(&client, name, status, Some(left()))?;
     let has_sent = status.right == "write" && wait_sent(&client, name, left())?;
+    if status.has_tickets && others(&status).next().is_none() {
+        note(format!(
+            "no other node subscribes to {name}, so there was nothing to wait for"
+        ));
+    }
     if is_terminal() {
         let sent = if has_sent && others(&status).next().is_some() {
             ", and has sent its writes"
@@ -46,6 +49,20 @@ pub(in crate::cli) fn wait(args: &WaitArgs, timeout: Duration) -> Result<(), Fai
         print(format!("OK (this node has caught up with {name}{sent})"))?;
     }
     Ok(())
+}
+
+/// Why a node cannot wait for a whole database.
+fn without_group(client: &Client, code: Option<Code>) -> Failure {
+    let is_member = client.status().map(|status| status.fleet.is_some());
+    Failure::bad_input(match (is_member, code) {
+        (Ok(true), _) => {
+            "this node is a fleet member, not an edge replica or a peer; give a dot or --peer"
+        }
+        (Ok(false), Some(Code::NoNetwork)) => {
+            "this node has no network, so it has no peer to wait for; start it with `kvdb peer`, and leave p2p.enabled on"
+        }
+        _ => "this node cannot wait for a whole database; give a dot or --peer",
+    })
 }
 
 /// Waits until another writer has this node's writes or, with none connected, the connected readers have. Returns `false` if the node
@@ -103,8 +120,14 @@ pub(super) fn follow(
         let state = obstacle.as_ref().or(transfer.as_ref());
         let state = state.cloned().unwrap_or_else(|| download(&status));
         if timeout.is_some_and(|it| began.elapsed() >= it) {
+            let advice = if status.has_tickets || others(&status).next().is_some() {
+                format!("the node keeps trying, and `kvdb wait --db {name}` waits again")
+            } else {
+                "connect such a peer, or wait for another database with `kvdb wait --db NAME`"
+                    .to_owned()
+            };
             return Err(Failure::retry(format!(
-                "{name} has not caught up yet: {state}; the node keeps trying, and `kvdb wait --db {name}` waits again"
+                "{name} has not caught up yet: {state}; {advice}"
             )));
         }
         if obstacle.is_none() {
