@@ -9,7 +9,7 @@ use kvdb_client::{Key, ListOptions, ReadOptions};
 use serde::Serialize;
 
 use super::failure::Failure;
-use super::hints::empty_prefix;
+use super::hints::{empty_prefix, is_key};
 use super::list::{self, Source};
 use super::output::{note, printable_json};
 use super::progress::{OutputProgress, Progress};
@@ -107,7 +107,11 @@ pub(super) fn export(args: &ExportArgs) -> Result<(), Failure> {
     })?;
     if end.count == 0 {
         let prefix = &options.prefix;
-        let cause = if Path::new(prefix).extension().is_some() {
+        let is_served = |database| is_key(database, prefix, &options.read);
+        let cause = if Path::new(prefix).extension().is_some()
+            && !is_stored_key(&source, prefix)
+            && !source.database().is_some_and(is_served)
+        {
             format!(
                 "no keys below {prefix}: the argument is a key prefix; to write a file, use `kvdb export --siblings > FILE`"
             )

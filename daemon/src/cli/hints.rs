@@ -90,6 +90,8 @@ pub(super) fn empty_prefix(
         uncovered_key(prefix, command)
     } else if let Some(hint) = database.and_then(|_| meant_database(client, prefix)) {
         hint
+    } else if database.is_some_and(|it| matches!(first_below(it, "/", read), Ok(None))) {
+        "the database is empty".to_owned()
     } else if prefix.contains(['*', '?']) {
         "a prefix has no wildcards; leave them out, or use `kvdb ls --regex`".to_owned()
     } else {

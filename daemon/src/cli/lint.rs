@@ -8,6 +8,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::failure::Failure;
+use super::hints::empty_prefix;
 use super::list;
 use super::output::{escape, note, print, print_json};
 use super::progress::Progress;
@@ -146,6 +147,16 @@ pub(super) fn lint(args: &LintArgs) -> Result<(), Failure> {
         }
         let count: u64 = report.findings.values().map(|finding| finding.count).sum();
         print(format!("keys checked: {}, findings: {count}", report.keys))?;
+    }
+    if report.keys == 0 {
+        let cause = empty_prefix(
+            Some(&database),
+            &args.client,
+            &options.prefix,
+            &options.read,
+            "kvdb get",
+        );
+        note(format!("nothing was checked; {cause}"));
     }
     if report.untracked_names > 0 {
         note(format!(

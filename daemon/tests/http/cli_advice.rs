@@ -288,3 +288,12 @@ fn wait_says_why_it_has_nothing_to_wait_for() {
     stdout(&node, "share d");
     assert!(notes(&node, "wait --wait 2m").contains("no other node subscribes to d"));
 }
+
+#[test]
+fn empty_prefix_is_explained_by_what_the_database_has() {
+    let node = TestNode::start();
+    assert!(notes(&node, "export /config").contains("the database is empty"));
+    stdout(&node, "put /config/app.json 1");
+    assert!(notes(&node, "export /config/app.json").contains("is a key"));
+    assert!(notes(&node, "lint /conf").contains("nothing was checked"));
+}
