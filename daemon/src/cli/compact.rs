@@ -2,9 +2,10 @@
 
 use clap::Args;
 use kvdb_client::CompactOptions;
+use kvdb_client::api::Compacted;
 
 use super::failure::Failure;
-use super::output::{fields, is_terminal, print};
+use super::output::{fields, is_terminal, note, print};
 use super::progress::Progress;
 use super::server_flags::ClientArgs;
 use super::table::{Count, Size};
@@ -36,6 +37,9 @@ pub(super) fn compact(args: &CompactArgs) -> Result<(), Failure> {
         .client
         .database()?
         .compact(&options, progress.callback())?;
+    if let Some(cause) = why_all_is_kept(args, &done) {
+        note(format!("nothing was discarded: {cause}"));
+    }
     if is_terminal() {
         return print(format!(
             "discarded {} blocks ({}); {} of history remains, {} of it under-replicated",
@@ -46,4 +50,32 @@ pub(super) fn compact(args: &CompactArgs) -> Result<(), Failure> {
         ));
     }
     print(fields!(done => blocks, bytes, history_bytes, unsafe_bytes, log_floor))
+}
+
+/// Why a compaction has left all the history, if the counts and flags show that.
+fn why_all_is_kept(args: &CompactArgs, done: &Compacted) -> Option<&'static str> {
+    if done.blocks > 0 || done.history_bytes == 0 {
+        return None;
+    }
+    if done.unsafe_bytes < done.history_bytes {
+        let keeps_recent = args.min_age_seconds != Some(0) && args.max_bytes != Some(0);
+        return keeps_recent
+            .then_some("recent history is kept; to discard it too, pass --min-age-seconds 0");
+    }
+    let is_standalone = || {
+        let status = args
+            .client
+            .server
+            .client()
+            .ok()
+            .and_then(|client| client.status().ok());
+        status.is_some_and(|status| status.fleet.is_none() && status.replica.is_none())
+    };
+    Some(if args.alone {
+        "too few other nodes have this history, and a member or a site's replica ignores --alone; let the other nodes sync"
+    } else if is_standalone() {
+        "too few other nodes have this history; let the peers sync, or pass --alone"
+    } else {
+        "too few other nodes have this history; let the other nodes sync"
+    })
 }

@@ -297,3 +297,12 @@ fn empty_prefix_is_explained_by_what_the_database_has() {
     assert!(notes(&node, "export /config/app.json").contains("is a key"));
     assert!(notes(&node, "lint /conf").contains("nothing was checked"));
 }
+
+#[test]
+fn compaction_that_discards_nothing_names_the_flag_that_would() {
+    let node = TestNode::start();
+    assert_eq!(notes(&node, "compact"), "");
+    stdout(&node, "put /a 1");
+    assert!(notes(&node, "compact").contains("--min-age-seconds 0"));
+    assert_eq!(notes(&node, "compact --min-age-seconds 0"), "");
+}
