@@ -138,10 +138,16 @@ pub(super) fn purge(args: &PurgeArgs) -> Result<(), Failure> {
         }
     }
     undo_advice::after_purge(&args.client);
+    check_complete(&report, &args.client)
+}
+
+/// Fails unless every node has finished.
+fn check_complete(report: &PurgeReport, client: &ClientArgs) -> Result<(), Failure> {
     if report.nodes.is_empty() {
-        return Err(Failure::retry(
-            "the node knows of no purge of this database; if one was started, check again or repeat it",
-        ));
+        return Err(Failure::retry(format!(
+            "the node knows of no purge of {}; if one was started, check again or repeat it",
+            hints::searched(&client.db)
+        )));
     }
     if report.complete {
         return Ok(());
@@ -153,8 +159,11 @@ pub(super) fn purge(args: &PurgeArgs) -> Result<(), Failure> {
     } else {
         ""
     };
+    let mut check = vec!["kvdb purge --status".to_owned()];
+    check.extend(client.flags());
+    let check = check.join(" ");
     Err(Failure::retry(format!(
-        "the purge is pending on {} of {} nodes and continues in the background; check it with `kvdb purge --status`{advice}",
+        "the purge is pending on {} of {} nodes and continues in the background; check it with `{check}`{advice}",
         pending.count(),
         report.nodes.len()
     )))

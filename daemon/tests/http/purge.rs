@@ -90,5 +90,8 @@ fn unknown_purge_is_not_complete(mode: Mode) {
     assert_eq!(node.db("GET", "purge", b"").json()["complete"], false);
     let (code, message) = failed(&node.kvdb(&["purge", "--status"], b""));
     assert_eq!(code, 3, "{message}");
-    assert!(message.contains("knows of no purge"), "{message}");
+    assert!(
+        message.contains("knows of no purge of database "),
+        "{message}"
+    );
 }
