@@ -98,9 +98,15 @@ pub(super) fn known_peers(
         let is_forgotten = database.forget_peer(peer)?.forgotten;
         let id = || peer_id(&client, peer).unwrap_or_else(|| peer.to_owned());
         if !is_forgotten && is_known(&database, &id()) {
+            let alternative = match database.subscription() {
+                Ok(status) if status.has_tickets => {
+                    format!(", or run `kvdb subscribers {name} --remove {peer}`")
+                }
+                Ok(_) => ", or remove it from p2p.allow and send SIGHUP".to_owned(),
+                Err(_) => String::new(),
+            };
             return Err(Failure::absent(format!(
-                "cannot forget {peer}, because it is connected and replicates {name}; stop it first or, on a standalone node, \
-                 remove it from p2p.allow and send SIGHUP"
+                "cannot forget {peer}, because it is connected and replicates {name}; stop it first{alternative}"
             )));
         }
         return forgotten(is_forgotten, true);

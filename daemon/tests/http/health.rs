@@ -87,6 +87,7 @@ fn only_an_absent_peer_can_be_forgotten() {
         wait_until_in_sync(&node.url());
         let (code, line) = failed(&forget());
         assert!(code == 1 && line.contains("it is connected"), "{line}");
+        assert!(line.contains("or remove it from p2p.allow"), "{line}");
         node.restart();
     }
     wait_until_in_sync(&node.url());
