@@ -223,10 +223,16 @@ impl Shards {
             }
             if replica.history_pressure(history) == Pressure::Full {
                 sample.findings.add(Reason::HistoryFull, || {
-                    let message = format!(
-                        "database {name} rejects puts until its history is replicated; start a peer that `kvdb peers --known {name}` lists, \
-                         or run `kvdb peers --known {name} --forget PEER` for each one that is gone for good"
-                    );
+                    let policy = self.of(&id).and_then(|shard| shard.engine.gauge().policy());
+                    let advice = if policy.is_some_and(|it| it.rules.role != crate::LocalRole::Full) {
+                        "connect this replica to a member, or raise history.hard_mib".to_owned()
+                    } else {
+                        format!(
+                            "start a peer that `kvdb peers --known {name}` lists, \
+                             or run `kvdb peers --known {name} --forget PEER` for each one that is gone for good"
+                        )
+                    };
+                    let message = format!("database {name} rejects puts until its history is replicated; {advice}");
                     (Subject::database(name), message)
                 });
             }
