@@ -160,7 +160,7 @@ def test_bad_input_is_named(node: Node, tmp_path: Path) -> None:
     for text, flags, cause in [
         ("notes", [], "not a cursor file"),
         ('{"prefix": "/other", "cursors": {}}', [], "belongs to a watch of the prefix"),
-        ("", ["--from", "0"], "need a single database"),
+        ("", ["--from", "0"], "--from needs a single database"),
     ]:
         file.write_text(text)
         with pytest.raises(AssertionError, match=cause):

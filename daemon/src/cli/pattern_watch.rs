@@ -21,15 +21,7 @@ struct Saved {
 }
 
 pub(super) fn watch(args: &WatchArgs, prefix: &Prefix) -> Result<(), Failure> {
-    if args.key.is_some()
-        || args.from.is_some()
-        || args.siblings
-        || args.read.options() != kvdb_client::ReadOptions::default()
-    {
-        return Err(Failure::bad_input(
-            "--key, --from, --siblings, --stale, --confirmed and --deadline need a single database; to resume a pattern, use --cursors FILE",
-        ));
-    }
+    check_flags(args)?;
     let file = args.cursors.as_deref();
     let prefix = prefix.as_str();
     let mut saved = file.map(|it| load(it, prefix)).transpose()?.flatten();
@@ -70,6 +62,29 @@ pub(super) fn watch(args: &WatchArgs, prefix: &Prefix) -> Result<(), Failure> {
         }
     }
     Ok(())
+}
+
+/// Refuses the first flag that needs a watch of one database.
+fn check_flags(args: &WatchArgs) -> Result<(), Failure> {
+    let read = args.read.options();
+    let flags = [
+        ("--key", args.key.is_some()),
+        ("--from", args.from.is_some()),
+        ("--siblings", args.siblings),
+        ("--stale", read.stale),
+        ("--confirmed", read.confirmed),
+        ("--deadline", read.deadline.is_some()),
+    ];
+    let Some((flag, _)) = flags.into_iter().find(|(_, is_given)| *is_given) else {
+        return Ok(());
+    };
+    Err(Failure::bad_input(if !args.db.contains('*') {
+        format!("{flag} cannot be used with --cursors; omit one of them")
+    } else if args.from.is_some() {
+        "--from needs a single database; resume a pattern with --cursors FILE instead".to_owned()
+    } else {
+        format!("{flag} needs a single database; omit it, or give --db a name without *")
+    }))
 }
 
 fn show(event: &DatabaseEvent, json: bool) -> Result<(), Failure> {

@@ -306,3 +306,15 @@ fn compaction_that_discards_nothing_names_the_flag_that_would() {
     assert!(notes(&node, "compact").contains("--min-age-seconds 0"));
     assert_eq!(notes(&node, "compact --min-age-seconds 0"), "");
 }
+
+#[test]
+fn watch_names_the_flag_that_does_not_fit() {
+    let node = TestNode::start();
+    refuses(&node, "watch --db d* --stale", 2, "--stale needs a single");
+    refuses(
+        &node,
+        "watch --key /a --cursors file",
+        2,
+        "--key cannot be used with --cursors",
+    );
+}
