@@ -10,6 +10,8 @@ use super::server_flags::ClientArgs;
 use crate::service::groups::has_ticket;
 
 const INVITATION_PREFIX: &str = "kvdb1_";
+/// A rejected flag or value up to this length is no ticket or invitation, even one that has lost its prefix.
+const MAX_SHOWN_BYTES: usize = 16;
 
 /// Moves the flags that select a node and database behind the command. Like their variables, they are defaults: a command that
 /// lacks one ignores it, and a later flag overrides it.
@@ -79,6 +81,7 @@ pub(super) fn explain(error: &clap::Error, args: &[OsString]) -> String {
         {
             return one_line(error, args);
         }
+        _ if is_harmless(error) => return one_line(error, args),
         (ErrorKind::ValueValidation | ErrorKind::InvalidValue, Some(argument)) => {
             format!("invalid value for '{argument}'")
         }
@@ -92,6 +95,24 @@ pub(super) fn explain(error: &clap::Error, args: &[OsString]) -> String {
     format!(
         "{problem}, not shown because it may be a ticket; a ticket is one word, see `kvdb subscribe --help`"
     )
+}
+
+/// Whether the error quotes only a mistyped flag or a short value.
+fn is_harmless(error: &clap::Error) -> bool {
+    let quoted = |kind| {
+        let word = error.get(kind)?.to_string();
+        (word.len() <= MAX_SHOWN_BYTES && !is_invitation(&word) && !has_ticket(&word))
+            .then_some(word)
+    };
+    match error.kind() {
+        ErrorKind::UnknownArgument => {
+            quoted(ContextKind::InvalidArg).is_some_and(|word| is_flag(&word))
+        }
+        ErrorKind::ValueValidation | ErrorKind::InvalidValue => {
+            quoted(ContextKind::InvalidValue).is_some()
+        }
+        _ => false,
+    }
 }
 
 fn is_invitation(word: &str) -> bool {

@@ -656,6 +656,8 @@ fn shorthands_work_and_typos_get_suggestions() {
         (&["db", "crate"], "did you mean 'create'?"),
         (&["del", "--prefix", "/a"], "`--recursive`"),
         (&["get", "/a", "--values"], "found; see `kvdb get --help`"),
+        (&["subscribe", "d", "--timout", "1m"], "'--timeout'?"),
+        (&["subscribe", "d", "--timeout", "10"], "such as 250ms"),
         (&["lease"], "`kvdb put --ttl`"),
         (&["version"], "`kvdb --version`"),
         (&["get", "/a", "--deadline", "2m"], "at most 60s"),
