@@ -7,6 +7,8 @@ use std::process::ExitCode;
 use kvdb_client::ClientError;
 use kvdb_client::problem::{Code, Outcome, Problem};
 
+use super::server_flags::DEFAULT_SERVER;
+
 /// Exit codes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Exit {
@@ -114,8 +116,12 @@ fn with_next_step(error: &ClientError) -> String {
         }
         (Some(Code::DatabaseExists), _) => message.replace(" or PATCH", ""),
         (None, _) if message.contains("Connection refused") => {
-            message
-                + "; start a node with `kvdb peer` or `kvdb up`, or name a running one with --server"
+            let advice = if message.contains(DEFAULT_SERVER.trim_start_matches("http://")) {
+                "start a node with `kvdb peer` or `kvdb up`, or name a running one with --server"
+            } else {
+                "start that node, or correct the address in --server or KVDB_SERVER"
+            };
+            format!("{message}; {advice}")
         }
         (None, _)
             if ["Connection reset", "protocol: "]

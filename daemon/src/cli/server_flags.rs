@@ -14,7 +14,7 @@ use crate::config::Settings;
 use crate::limits::WORK_TIMEOUT;
 use crate::rendezvous::LocalNode;
 
-const DEFAULT_SERVER: &str = "http://127.0.0.1:7070";
+pub(super) const DEFAULT_SERVER: &str = "http://127.0.0.1:7070";
 const DEFAULT_DATABASE: &str = "default";
 /// How long a request is repeated while a node refuses it as `not_ready`, as a member does just after a pause.
 const NOT_READY_TIMEOUT: Duration = Duration::from_secs(5);

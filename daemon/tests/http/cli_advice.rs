@@ -318,3 +318,12 @@ fn watch_names_the_flag_that_does_not_fit() {
         "--key cannot be used with --cursors",
     );
 }
+
+#[test]
+fn refused_connection_to_a_named_server_advises_no_new_node() {
+    let mut node = TestNode::start();
+    let url = node.url();
+    node.stop();
+    let (_, error) = failed(&kvdb(&url, &["get", "/a"], b""));
+    assert!(error.contains("start that node"), "{error}");
+}
