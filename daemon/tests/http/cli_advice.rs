@@ -327,3 +327,12 @@ fn refused_connection_to_a_named_server_advises_no_new_node() {
     let (_, error) = failed(&kvdb(&url, &["get", "/a"], b""));
     assert!(error.contains("start that node"), "{error}");
 }
+
+#[test]
+fn import_names_a_flag_that_its_format_ignores() {
+    let node = TestNode::start();
+    let file = node.path("app.env");
+    std::fs::write(&file, "NAME=\"tea\"\n").unwrap();
+    let line = format!("import {} --keep-quotes", file.display());
+    assert!(notes(&node, &line).contains("--keep-quotes has no effect"));
+}

@@ -249,6 +249,21 @@ fn show(report: &Report, args: &ImportArgs) {
     {
         note(format!("detected format: {format}"));
     }
+    if let Some(
+        format @ (Format::Env | Format::Properties | Format::Yaml | Format::Consul | Format::Etcd),
+    ) = report.format
+    {
+        let table_flags = [
+            ("--key-column", args.key_column.is_some()),
+            ("--value-column", args.value_column.is_some()),
+            ("--keep-quotes", args.keep_quotes),
+        ];
+        for (flag, _) in table_flags.into_iter().filter(|(_, is_given)| *is_given) {
+            note(format!(
+                "{flag} has no effect on the format {format}; it applies to CSV and TSV"
+            ));
+        }
+    }
     report.notes.iter().for_each(note);
     report.incomplete.iter().for_each(note);
 }
