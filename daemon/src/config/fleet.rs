@@ -23,9 +23,14 @@ pub(super) fn resolve(
             .all()
             .into_iter()
             .filter(|setting| setting.is_given());
-        let mut names = given.filter_map(|setting| setting.spec().key.strip_prefix("fleet."));
-        if names.any(|name| !["members", "single"].contains(&name)) {
-            faults.add(&fleet.members, "[]", "required by the other [fleet] keys; use `kvdb up`, list the members' peer ids, or set single = true");
+        let names = given.filter_map(|setting| setting.spec().key.strip_prefix("fleet."));
+        let mut names: Vec<_> = names.collect();
+        names.retain(|name| !["members", "single"].contains(name));
+        if let Some(first) = names.first() {
+            let command = if names == ["name"] { "peer" } else { "up" };
+            let problem =
+                format!("required by fleet.{first}; remove that setting, or use `kvdb {command}`");
+            faults.add(&fleet.members, "[]", problem);
         }
         return None;
     }

@@ -91,6 +91,7 @@ impl Settings {
         let http = http(&self.http, &mut faults);
         let mut warnings = Vec::from_iter(warning);
         warnings.extend(self.exposed_secrets());
+        warnings.extend(self.ineffective());
         let (bootstrap, fleet) = self.membership(mode, &mut faults, &mut warnings);
         let mut node = NodeOptions {
             durability,
@@ -176,6 +177,38 @@ impl Settings {
             warnings.push("with fleet.holders, a new database needs all its holders and tolerates no failure; remove the setting to get 3 holders and require(2)".to_owned());
         }
         (bootstrap, fleet)
+    }
+
+    /// Warnings about settings of a part that is off.
+    fn ineffective(&self) -> Vec<String> {
+        let p2p = &self.p2p;
+        let redis = &self.redis;
+        let mut warnings = Vec::new();
+        let mut check = |is_set: bool, key: &str, needed: &str| {
+            if is_set {
+                warnings.push(format!("{key} has no effect without {needed}"));
+            }
+        };
+        if !p2p.enabled.get() {
+            let needed = "p2p.enabled = true";
+            check(
+                p2p.relay_address.given.is_some(),
+                "p2p.relay_address",
+                needed,
+            );
+            check(p2p.upnp.get(), "p2p.upnp", needed);
+        }
+        if redis.listen.given.is_none() {
+            let needed = "redis.listen";
+            let is_changed = redis.databases.get() != ["default"];
+            check(is_changed, "redis.databases", needed);
+            check(
+                redis.local_conditions.get(),
+                "redis.local_conditions",
+                needed,
+            );
+        }
+        warnings
     }
 
     /// Warnings about files with secrets that every local user can read.

@@ -418,3 +418,36 @@ fn replication_can_be_turned_off() {
             .unwrap();
     assert!(config.node.network.is_none());
 }
+
+#[test]
+fn settings_that_cannot_take_effect_are_named() {
+    let resolve = |text: &str| {
+        let settings = Settings::parse(&format!("data_dir = 'd'\n{text}"), Path::new(""));
+        settings.unwrap().resolve()
+    };
+    for (text, warning) in [
+        (
+            "[p2p]\nenabled = false\nupnp = true",
+            "p2p.upnp has no effect without p2p.enabled = true",
+        ),
+        (
+            "[redis]\ndatabases = ['a']",
+            "redis.databases has no effect without redis.listen",
+        ),
+    ] {
+        assert_eq!(resolve(text).unwrap().warnings, [warning]);
+    }
+    for (text, advice) in [
+        (
+            "[fleet]\nname = 'a'",
+            "fleet.name; remove that setting, or use `kvdb peer`",
+        ),
+        (
+            "[fleet]\nzone = 'a'",
+            "fleet.zone; remove that setting, or use `kvdb up`",
+        ),
+    ] {
+        let error = resolve(text).unwrap_err().to_string();
+        assert!(error.contains(advice), "{error}");
+    }
+}
