@@ -165,13 +165,19 @@ pub(super) fn restore(args: &RestoreArgs) -> Result<ExitCode, Failure> {
     note(format!(
         "unless a peer has them, this undoes the changes since {taken}, including {UNDONE}"
     ));
-    note(
-        "on a standalone peer, it may also bring a removed subscriber back, which then reads new values until a peer that knows of the removal connects, or return this node to a group that it has left; check `kvdb subscribers NAME` for each shared database, and repeat the removal or the move",
-    );
+    let origin = origin(args);
+    if origin.is_none_or(|it| it == Origin::Standalone) {
+        note(
+            "on a standalone peer, it may also bring a removed subscriber back, which then reads new values until a peer that knows of the removal connects, or return this node to a group that it has left; check `kvdb subscribers NAME` for each shared database, and repeat the removal or the move",
+        );
+    }
     note(
         "peers that have later deletes repeat them here; to get deleted keys back, run `kvdb export --siblings PREFIX --db NAME --backup DIR` and import the result (see \"Undo a mistaken delete\" in docs/operations/backup.md)",
     );
-    next_step(args).into_iter().for_each(note);
+    origin
+        .and_then(|it| next_step(args, it))
+        .into_iter()
+        .for_each(note);
     new_machine_advice(args, &restored)
         .into_iter()
         .for_each(note);
@@ -183,11 +189,16 @@ pub(super) fn restore(args: &RestoreArgs) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// How to start the restored node.
-fn next_step(args: &RestoreArgs) -> Option<String> {
+/// The kind of node that was restored.
+fn origin(args: &RestoreArgs) -> Option<Origin> {
     let stores: Result<Vec<_>, _> = args.directories.iter().map(|it| stored::open(it)).collect();
+    Origin::of(&stores.ok()?).ok()
+}
+
+/// How to start the restored node.
+fn next_step(args: &RestoreArgs, origin: Origin) -> Option<String> {
     let join = "KVDB_FLEET_JOIN=INVITATION kvdb up";
-    let (command, more) = match (Origin::of(&stores.ok()?).ok()?, args.keep_identity) {
+    let (command, more) = match (origin, args.keep_identity) {
         (Origin::Standalone, _) => ("kvdb peer", ", or `kvdb run` if the node used that"),
         (Origin::Member | Origin::ListedMember, true) => ("kvdb up", ""),
         (Origin::Member, false) => (
