@@ -75,7 +75,11 @@ pub(super) fn tree(args: &TreeArgs) -> Result<(), Failure> {
     if tree.lines.is_empty() {
         list::note_empty(Some(&database), &args.client, &options);
     } else if tree.lines.len() > limit {
-        note("more results; use --depth, a longer prefix or a higher --limit");
+        note(if i64::from(args.limit) < MAX_LINES {
+            "more results; raise --limit, or give a longer prefix"
+        } else {
+            "more results; give a longer prefix"
+        });
     }
     Ok(())
 }

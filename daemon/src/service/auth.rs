@@ -204,7 +204,7 @@ impl Caller {
         }
         let synced = Box::pin(tokens.first_sync(deadline.unwrap_or(self.service.deadline))).await;
         self.check_valid()?;
-        let detail = "this member has not synced its tokens since it started; start the other members, use one of them, or use a token from http.tokens";
+        let detail = "this member has not synced its tokens since it started; start the other members, or use a token from http.tokens";
         synced
             .map(|()| self)
             .map_err(|_| Problem::new(Code::NotReady, detail))

@@ -265,7 +265,7 @@ impl HealthTask {
             {
                 let message = format!(
                     "any host that reaches {address} can read and write every database, regardless of HTTP tokens; \
-                     use `kvdb peer` or `kvdb up`, set p2p.network_key_file or p2p.allow, or set p2p.listen to a loopback address"
+                     use `kvdb peer` or `kvdb up`, or set p2p.network_key_file"
                 );
                 sample.findings.add_node(Reason::OpenAccess, message);
             }
