@@ -116,7 +116,7 @@ pub enum GroupError {
     ReaderHasData(DatabaseName),
     /// The node has data under the name that cannot merge with the group's.
     #[error(
-        "this node has a database {0} of another group or generation; a name belongs to one group on a node. If the ticket is from `kvdb share --new-group`, move this copy there with `--leave-group`. Otherwise ask the issuer to share under another name: `kvdb share NEW`, and `kvdb export --siblings --db {0} | kvdb import --db NEW -`. To give up this node's instead, save it with `kvdb export --siblings --db {0} > FILE`, and run `kvdb unsubscribe {0}`"
+        "this node has a database {0} of another group or generation, and a name belongs to one group on a node. If the ticket is from `kvdb share --new-group`, move this copy there with `--leave-group`. Otherwise ask the issuer to share under another name: `kvdb share NEW`, and `kvdb export --siblings --db {0} | kvdb import --db NEW -`"
     )]
     OtherGroup(DatabaseName),
     /// Removing the copy would lose writes.

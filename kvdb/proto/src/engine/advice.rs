@@ -23,7 +23,7 @@ impl Policy {
             LocalRole::Full if groups.shared.keys().any(|it| groups.is_subscribed(it)) => {
                 "delete keys on this node or add disk space"
             }
-            LocalRole::Full => "delete keys, drop a database or add disk space",
+            LocalRole::Full => "delete keys or add disk space",
             LocalRole::Replica if database.is_some_and(may_delete) => {
                 "delete keys within this replica's grant or add disk space (expired values can stay until you reconnect or remove absent replicas, which `kvdb replicas` on a member lists)"
             }

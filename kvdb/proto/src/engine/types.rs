@@ -27,7 +27,7 @@ pub enum WriteError {
     /// Nothing was written: unreplicated history, which cannot be compacted, has reached its limit.
     #[error(
         "{bytes} bytes of history are on no other node, the limit is {limit}; nothing was written. Connect the database's peers, \
-         or raise history.hard_mib. Except on an edge replica, you can also forget the peers that will not return (`kvdb peers --known DATABASE --forget PEER`, `Database::forget_peer`)"
+         or raise history.hard_mib"
     )]
     HistoryFull {
         /// Bytes of blocks that too few other nodes have.

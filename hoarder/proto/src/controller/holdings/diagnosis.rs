@@ -179,7 +179,7 @@ impl Diagnosis<'_> {
         };
         let deletes = Obstacles(self.0).blocking_deletes(database);
         let advice = match deletes.unwrap_or(impact) {
-            Impact::Full => "delete keys, drop a database or add disk space",
+            Impact::Full => "delete keys or add disk space",
             Impact::Behind => "drop a database or add disk space",
             _ => "free or add disk space",
         };
