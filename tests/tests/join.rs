@@ -134,6 +134,8 @@ fn bad_tokens_are_refused_with_their_reason_and_change_nothing() {
     second.run(&["invite", "revoke", &revoked]);
     let done = harness::output(&mut second.0.cli(&["invite", "revoke", "-"]), &piped);
     assert!(done.status.success(), "{done:?}");
+    let done = harness::output(&mut second.0.cli(&["subscribe", "-"]), &good);
+    assert!(String::from_utf8_lossy(&done.stderr).contains("an invitation to a fleet"));
     let mut wrong: hoarder::join::Token = good.parse().unwrap();
     wrong.secret.0[0] ^= 1;
 

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use hoarder::group::Ticket;
+use hoarder::join::Token;
 use kvdb::DatabaseName;
 use kvdb_client::api::{SubscribeRequest, Subscriber, Subscription};
 use kvdb_client::{Client, Database, Document};
@@ -193,6 +194,12 @@ fn offer_merge(client: &Client, ticket: &str) -> Result<(), Failure> {
 pub(super) fn subscribe(args: &SubscribeArgs) -> Result<(), Failure> {
     let client = client(&args.show.server)?;
     let mut request = SubscribeRequest::new(read_ticket(&args.ticket_or_name)?);
+    let text = &request.ticket_or_name;
+    if !has_ticket(text) && text.parse::<Token>().is_ok() {
+        return Err(Failure::bad_input(
+            "this is an invitation to a fleet, not a ticket; start a new node with `KVDB_FLEET_JOIN=INVITATION kvdb up`",
+        ));
+    }
     request.merge = args.merge;
     request.set_aside = args.set_aside;
     request.leave_group = args.leave_group;
