@@ -224,7 +224,14 @@ impl SubscriptionView<'_> {
         let connected = || writers.iter().filter_map(|it| sessions.get(it));
         let at_writers = union(acknowledged.chain(connected().map(|it| &it.merged)));
         let unsent = missing(merged, &at_writers);
-        let at_readers = sessions.values().map(|it| missing(merged, &it.merged));
+        let at_readers = sessions.values().map(|reader| {
+            // A reader can forward the writes only once it has their history.
+            if reader.is_backfilling {
+                unsent
+            } else {
+                missing(merged, &reader.merged)
+            }
+        });
         match at_readers.max() {
             Some(lacked) if connected().next().is_none() => unsent.min(lacked),
             None if self.group.is_some_and(|it| it.joined_peers().is_empty()) => 0,

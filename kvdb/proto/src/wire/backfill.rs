@@ -3,7 +3,7 @@
 //!
 //! | Kind | Fields |
 //! | --- | --- |
-//! | 41 want | the receiver's floors: `[writer, seq, …]` |
+//! | 41 want | the receiver's floors: `[writer, seq, …]`. An empty list after blocks ends the backfill |
 //! | 42 more | none |
 //! | 43 blocks | list of up to 512 blocks, newest first: 256 KiB, or one larger block. An empty list ends the backfill |
 

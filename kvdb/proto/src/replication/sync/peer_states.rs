@@ -26,6 +26,7 @@ pub struct PeerConnection {
 
 /// A peer's copy, as the current session shows it.
 #[derive(Debug, Clone, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "the facts are independent")]
 pub struct PeerCopy {
     /// The blocks that the peer has acknowledged in this session.
     pub durable: VersionVector,
@@ -42,6 +43,8 @@ pub struct PeerCopy {
     pub has_refused_rows: bool,
     /// This node has discarded blocks that the peer lacks.
     pub needs_rows: bool,
+    /// The peer is a new reader that is still fetching history from this node.
+    pub is_backfilling: bool,
 }
 
 /// The peers of one database.
@@ -121,6 +124,7 @@ impl SyncMachine {
                     is_synced: session.is_synced() && !session.backfill.is_fetching(),
                     has_refused_rows: session.refuses_rows,
                     needs_rows: session.sender.needs_snapshot() && !session.sender.is_withholding(),
+                    is_backfilling: session.backfill.is_serving(),
                 };
                 (session.peer, copy)
             });

@@ -42,6 +42,11 @@ impl BackfillPhase {
     pub(in super::super) fn is_fetching(&self) -> bool {
         matches!(self, Self::Awaiting | Self::Storing)
     }
+
+    /// Whether the session's peer is fetching history from this node.
+    pub(in super::super) fn is_serving(&self) -> bool {
+        matches!(self, Self::Serving(_) | Self::Reading)
+    }
 }
 
 /// A node's backfills.
@@ -121,6 +126,8 @@ impl SyncMachine {
                 let cursor = self.plan_backfill(from, floors.into_iter().collect());
                 self.read_history(id, from, cursor);
             }
+            // The reader could not store the last blocks.
+            (BackfillFrame::Want(floors), BackfillPhase::Serving(_)) if floors.is_empty() => {}
             (BackfillFrame::More, BackfillPhase::Serving(cursor)) => {
                 self.read_history(id, from, Some(cursor));
             }
@@ -208,9 +215,7 @@ impl SyncMachine {
             return self.send_backfill(id, BackfillFrame::More, BackfillPhase::Awaiting);
         }
         self.catch_up.backfills.expected.remove(&database);
-        if let Some(session) = self.sessions.get_mut(&id) {
-            session.backfill = BackfillPhase::Over;
-        }
+        self.send_backfill(id, BackfillFrame::Want(Vec::new()), BackfillPhase::Over);
         self.backfill_ended(database);
     }
 
