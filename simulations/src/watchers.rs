@@ -207,7 +207,7 @@ impl World {
         let watch = follower.watch.as_mut()?;
         if watch.ready.is_empty() {
             let recent = process.recent.get(&follower.database)?;
-            if !watch.watcher.look(recent) {
+            if !(watch.watcher.look(recent) || watch.watcher.is_due(wall)) {
                 let caught_up = Watched::CaughtUp { map: &follower.map };
                 self.seen(id, follower, caught_up);
                 return Some(true);
@@ -270,6 +270,7 @@ impl World {
                 Some(rows),
             )
         };
+        let watcher = watcher.expiring_after(wall);
         let position = watcher.position();
         follower.watch = Some(Watch {
             incarnation,

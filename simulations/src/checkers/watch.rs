@@ -172,7 +172,7 @@ fn ready(position: u64, event: &WatchEvent, copy: &Copy, wall: WallTime) -> Verd
     }
 }
 
-/// With no events pending, the map equals the rows. An expiry produces an event only with its tombstone.
+/// With no events pending, the map equals the rows, apart from values with an expiry, whose events may be late.
 fn caught_up<'a>(
     position: u64,
     map: &BTreeMap<Key, Dot>,
