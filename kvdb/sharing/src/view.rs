@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use crdt::VersionVector;
 use crdt::mutation::Defect;
 use kvdb_proto::PeerId;
-use kvdb_proto::replication::internal::PeerStates;
+use kvdb_proto::replication::internal::{PeerCopy, PeerStates};
 
 use super::declaration::block_rules;
 use super::{Group, LocalCopy, Right, SubscriptionState, missing, union};
@@ -215,35 +215,46 @@ impl SubscriptionView<'_> {
         missing(merged, &union(copies))
     }
 
-    /// The blocks among `merged` that this node must still deliver before it stops: those that no other writer has. With no writer
-    /// connected, it is enough that all connected readers have them. A peer's unsynced blocks count, because it may have written them.
-    pub fn undelivered_of(&self, merged: &VersionVector) -> u64 {
+    /// The blocks of `copy` that this node must still deliver before it stops: those that no other writer has. With no writer
+    /// connected, it is enough that all connected readers have them.
+    pub fn undelivered_of(&self, copy: &LocalCopy) -> u64 {
+        let merged = &copy.merged;
         let sessions = &self.peers.sessions;
         let writers = self.keepers();
         let acknowledged = writers.iter().filter_map(|it| self.last_acknowledged(it));
-        let connected = || writers.iter().filter_map(|it| sessions.get(it));
-        let at_writers = union(acknowledged.chain(connected().map(|it| &it.merged)));
+        let connected = writers.iter().filter_map(|it| sessions.get_key_value(it));
+        let at_connected: Vec<_> = connected.map(|(peer, it)| held(copy, peer, it)).collect();
+        let at_writers = union(acknowledged.chain(&at_connected));
         let unsent = missing(merged, &at_writers);
-        let at_readers = sessions.values().map(|reader| {
+        let at_readers = sessions.iter().map(|(peer, reader)| {
             // A reader can forward the writes only once it has their history.
             if reader.is_backfilling {
                 unsent
             } else {
-                missing(merged, &reader.merged)
+                missing(merged, &held(copy, peer, reader))
             }
         });
         match at_readers.max() {
-            Some(lacked) if connected().next().is_none() => unsent.min(lacked),
+            Some(lacked) if at_connected.is_empty() => unsent.min(lacked),
             None if self.group.is_some_and(|it| it.joined_peers().is_empty()) => 0,
             _ => unsent,
         }
     }
 }
 
+/// The blocks that a peer has on disk, and its own, which it may have chosen not to sync.
+fn held(copy: &LocalCopy, peer: &PeerId, session: &PeerCopy) -> VersionVector {
+    let mut held = session.durable.clone();
+    for (id, seq) in session.merged.iter() {
+        if copy.authors.get(&id) == Some(peer) {
+            held.raise(id, seq);
+        }
+    }
+    held
+}
+
 #[cfg(test)]
 mod tests {
-    use kvdb_proto::replication::internal::PeerCopy;
-
     use super::*;
     use crate::testing::member;
 
@@ -270,6 +281,34 @@ mod tests {
             is_paused: false,
         };
         view.is_confirmed(SINCE, Moment::from_secs(waited))
+    }
+
+    #[test]
+    fn unsynced_block_counts_as_delivered_only_at_its_author() {
+        let writer = crdt::ReplicaId([1; 16]);
+        let merged: VersionVector = [(writer, 1)].into_iter().collect();
+        let session = PeerCopy {
+            merged: merged.clone(),
+            ..PeerCopy::default()
+        };
+        let peers = PeerStates {
+            sessions: [(member(1), session)].into(),
+            remembered: [(member(1), VersionVector::default())].into(),
+            ..PeerStates::default()
+        };
+        for (author, undelivered) in [(member(0), 1), (member(1), 0)] {
+            let copy = LocalCopy {
+                merged: merged.clone(),
+                authors: [(writer, author)].into(),
+            };
+            let view = SubscriptionView {
+                group: None,
+                copy: Some(&copy),
+                peers: &peers,
+                is_paused: false,
+            };
+            assert_eq!(view.undelivered_of(&copy), undelivered);
+        }
     }
 
     #[test]

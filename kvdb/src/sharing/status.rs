@@ -7,6 +7,7 @@ use crate::api::groups::Sharing;
 use crate::{DatabaseName, PeerId};
 use kvdb_sharing::{Group, Obstacle, Right, SubscriptionState, SubscriptionView, missing};
 
+use super::authors::AuthorCache;
 use super::state::failed;
 use super::{GroupError, Groups, Joined, SubscribeOptions};
 use crate::clock::now;
@@ -243,13 +244,16 @@ impl Groups {
         let status = self.status(name).await?;
         check(status.state, status.right)?;
         let copy = driver.copies.open(name).await.map_err(failed)?;
-        let merged = copy.merged();
+        // The view of a database without tickets has no authors.
+        let mut authors = AuthorCache::default();
+        let blocks = authors.read(name, Ok(copy.clone())).await;
+        let blocks = blocks.ok_or_else(|| failed("the copy cannot be read"))?;
         copy.hurry().await;
         loop {
             let unsent = driver.inspect(name, |view| {
                 check(view.state(), view.right()).map(|()| match recipients {
-                    Recipients::Writers => view.unsent_of(&merged),
-                    Recipients::WritersOrReaders => view.undelivered_of(&merged),
+                    Recipients::Writers => view.unsent_of(&blocks.merged),
+                    Recipients::WritersOrReaders => view.undelivered_of(blocks),
                 })
             });
             let unsent = unsent.await??;
