@@ -240,3 +240,23 @@ fn both_commands_that_a_restore_advises_return_a_peer_to_its_group() {
         run(&desktop, "get /old");
     }
 }
+
+#[test]
+fn wait_fails_if_the_group_refuses_the_waiting_writes() {
+    let [mut a, mut laptop] = peers();
+    subscribe(&laptop, &run(&a, "share notes"));
+    let id = laptop.peer_id();
+    laptop.stop();
+    run(&a, &format!("subscribers notes --read-only {id}"));
+    a.stop();
+    start(&mut laptop);
+    run(&laptop, "put /refused x");
+    std::thread::scope(|scope| {
+        let waiting = scope.spawn(|| attempt(&laptop, "wait --wait 2m"));
+        // The command must have read the node's old right.
+        std::thread::sleep(std::time::Duration::from_secs(3));
+        start(&mut a);
+        let (code, error) = waiting.join().unwrap();
+        assert!(code != 0 && error.contains("salvage/"), "{code}: {error}");
+    });
+}

@@ -33,8 +33,16 @@ pub(in crate::cli) fn wait(args: &WaitArgs, timeout: Duration) -> Result<(), Fai
         status => status?,
     };
     let left = || timeout.saturating_sub(began.elapsed());
+    if status.refused_blocks > 0 {
+        note(format!(
+            "the group has refused {} write(s) in this copy, so they are not sent; the node undoes them, and saves their values in `salvage/` of its data directory",
+            status.refused_blocks
+        ));
+    }
+    // If the node loses its right meanwhile, the wait for its writes fails, and says where they are.
+    let had_unsent = status.right == "write" && status.unsent_blocks > 0;
     let status = follow(&client, name, status, Some(left()))?;
-    let has_sent = status.right == "write" && wait_sent(&client, name, left())?;
+    let has_sent = (had_unsent || status.right == "write") && wait_sent(&client, name, left())?;
     if status.has_tickets && others(&status).next().is_none() {
         note(format!(
             "no other node subscribes to {name}, so there was nothing to wait for"
