@@ -94,11 +94,11 @@ pub mod internal {
     pub use crate::transport::{RelayServer, has_ipv6, lookup};
     pub use kvdb_proto::clock::internal::Offset;
     pub use kvdb_proto::identity::peer_of;
-    pub use kvdb_proto::internal::RelayAddress;
     pub use kvdb_proto::internal::car::CarError;
     pub use kvdb_proto::internal::{
         Authors, CopyPhase, CopyRecord, HeldDeletes, RebaseError, excluded_page, unsent_blocks,
     };
+    pub use kvdb_proto::internal::{RelayAddress, find_lookup_failure};
     pub use kvdb_proto::internal::{is_subtotal, op_of};
     pub use kvdb_proto::list::{visible, walk};
     pub use kvdb_proto::replication::internal::{MAX_SEND_INTERVAL, Transfer, TransferPhase};

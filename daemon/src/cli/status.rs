@@ -234,8 +234,10 @@ fn offline_line(group: &OfflineGroup, response: &StatusResponse) -> String {
         1 => "1 write is".to_owned(),
         count => format!("{} writes are", Count(count)),
     };
+    let cause = group.lookup_failure.as_ref();
+    let cause = cause.map(|it| format!(" ({it})")).unwrap_or_default();
     format!(
-        "{}: {subscribers} offline; {writes} waiting",
+        "{}: {subscribers} offline{cause}; {writes} waiting",
         group.database
     )
 }

@@ -9,8 +9,9 @@ use hoarder::group::{
     SubscriptionState,
 };
 use hoarder::internal::{Subscribed, TicketReach};
+use kvdb::internal::find_lookup_failure;
 pub(crate) use kvdb::internal::sharing::Recipients;
-use kvdb::{DatabaseName, PeerId};
+use kvdb::{DatabaseName, DialFailure, PeerId};
 use kvdb_client::api;
 
 use super::auth::Caller;
@@ -439,7 +440,10 @@ pub(super) fn not_caught_up(subscriptions: &[Subscription]) -> BTreeMap<String, 
 }
 
 /// Describes a subscription that lacks nothing but a connected subscriber.
-pub(super) fn offline(subscription: &Subscription) -> Option<api::OfflineGroup> {
+pub(super) fn offline(
+    subscription: &Subscription,
+    failures: &[DialFailure],
+) -> Option<api::OfflineGroup> {
     let others = || {
         let all = subscription.subscribers.iter();
         all.filter(|it| it.link != Link::Local && it.state != SubscriptionState::Left)
@@ -456,6 +460,11 @@ pub(super) fn offline(subscription: &Subscription) -> Option<api::OfflineGroup> 
         let mut group = api::OfflineGroup::default();
         group.database = subscription.database.to_string();
         group.peer_ids = strings(others().map(|it| it.peer));
+        group.lookup_failure = failures
+            .iter()
+            .filter(|failure| others().any(|it| failure.peer == Some(it.peer)))
+            .find_map(|failure| find_lookup_failure(&failure.cause))
+            .map(str::to_owned);
         group.unsent_writes = at_readers
             .filter(|_| !has_writer)
             .unwrap_or(subscription.unsent);

@@ -107,7 +107,9 @@ async fn status(caller: &Caller) -> Result<api::StatusResponse, Problem> {
     }
     let subscriptions = groups::subscriptions(service).await;
     response.not_caught_up = groups::not_caught_up(&subscriptions);
-    response.offline = subscriptions.iter().filter_map(groups::offline).collect();
+    let failures = service.node.dial_failures();
+    let offline = |subscription| groups::offline(subscription, &failures);
+    response.offline = subscriptions.iter().filter_map(offline).collect();
     response.status.caught_up &= response.not_caught_up.is_empty();
     response.transfers = super::transfers::list(&service.kvdb).await;
     Ok(response)

@@ -78,6 +78,9 @@ pub struct StatusResponse {
 #[non_exhaustive]
 pub struct OfflineGroup {
     pub database: String,
+    /// The error, if this node cannot resolve a subscriber's host name. That subscriber may be running.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lookup_failure: Option<String>,
     /// The other subscribers.
     pub peer_ids: Vec<String>,
     /// The blocks that no other writer has acknowledged or, in a group without one, no reader.

@@ -134,6 +134,7 @@ pub(super) fn follow(
                 "connect such a peer, or wait for another database with `kvdb wait --db NAME`"
                     .to_owned()
             };
+            let state = lookup_failure(client, name).unwrap_or(state);
             return Err(Failure::retry(format!(
                 "{name} has not caught up yet: {state}; {advice}"
             )));
@@ -160,6 +161,19 @@ pub(super) fn follow(
         let left = timeout.unwrap_or_default().saturating_sub(began.elapsed());
         status = in_steps(left, |_| client.database(name).subscription())?;
     }
+}
+
+/// The reason why no subscriber is connected, if that is a host name.
+fn lookup_failure(client: &Client, name: &DatabaseName) -> Option<String> {
+    let status = client.full_status().ok()?;
+    let group = status
+        .offline
+        .iter()
+        .find(|it| it.database == name.as_str())?;
+    let cause = group.lookup_failure.as_ref()?;
+    Some(format!(
+        "{cause}; check this host's network and name server"
+    ))
 }
 
 /// A write that has just returned at another peer may still be on its way.

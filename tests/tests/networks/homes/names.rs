@@ -93,6 +93,16 @@ fn advertised_name_of_a_subscriber_follows_the_name_server() {
     net.server.share_with(&[&laptop]);
     net.relocate(&mut laptop);
     exchange(&laptop, &net.server);
+
+    laptop.stop();
+    set_name_server(&laptop, None);
+    laptop.start("peer");
+    assert_says(
+        &laptop.exits(3, "wait --db notes --wait 5s").err,
+        FAILED_LOOKUP,
+    );
+    let status = laptop.exits(0, "status");
+    assert_says(&(status.out + &status.err), FAILED_LOOKUP);
 }
 
 #[test]

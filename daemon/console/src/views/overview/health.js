@@ -59,9 +59,10 @@ export function healthCard({ fleet, health, members, connections, conflicts, pro
 }
 
 /** @type {(group: OfflineGroup, session: Session) => string} */
-function offlineText({ database, peer_ids: ids, unsent_writes: unsent }, session) {
+function offlineText({ database, peer_ids: ids, unsent_writes: unsent, lookup_failure: failure }, session) {
   const names =
     ids.length > 2 ? `the ${ids.length} other subscribers` : ids.map((id) => session.nameOf(id)).join(" and ");
   const writes = unsent === 0 ? "no writes" : plural(unsent, "write");
-  return `${database}: ${names} ${ids.length === 1 ? "is" : "are"} offline; ${writes} ${unsent === 1 ? "is" : "are"} waiting`;
+  const cause = failure ? ` (${failure})` : "";
+  return `${database}: ${names} ${ids.length === 1 ? "is" : "are"} offline${cause}; ${writes} ${unsent === 1 ? "is" : "are"} waiting`;
 }
