@@ -1,7 +1,8 @@
 //! The files through which the CLI finds its user's node: the node's URL if it has left its default port, and a private node's token.
 //!
 //! The node locks the file `running` for as long as it listens. The CLI uses neither file without that lock, so it does not send the
-//! token to a program that has taken the port of a stopped node. The token ends with its run in any case.
+//! token to a program that has taken the port of a stopped node. The token ends with its run in any case. The file `running` stays after a
+//! stop, so that the CLI can warn that it no longer talks to this node.
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self, Write as _};
@@ -44,9 +45,14 @@ impl LocalNode {
         })
     }
 
+    /// Whether the directory's last node was private or had moved, and no longer runs.
+    pub(crate) fn has_stopped(directory: &Path) -> bool {
+        File::open(directory.join(RUNNING)).is_ok_and(|file| file.try_lock_shared().is_ok())
+    }
+
     /// Writes the files, or only removes those of an earlier run if the CLI needs none. The caller must have the directory's store open.
     pub(crate) fn publish(&self) -> io::Result<Option<Published>> {
-        remove_all(&self.directory);
+        remove(&self.directory, &[RUNNING, TOKEN, CONSOLE_PAGE]);
         if !self.has_moved && self.token.is_none() {
             return Ok(None);
         }
@@ -66,7 +72,7 @@ impl LocalNode {
     }
 }
 
-/// Removes the files when it is dropped.
+/// Removes the secrets when it is dropped.
 pub(crate) struct Published {
     directory: PathBuf,
     _lock: File,
@@ -74,12 +80,12 @@ pub(crate) struct Published {
 
 impl Drop for Published {
     fn drop(&mut self) {
-        remove_all(&self.directory);
+        remove(&self.directory, &[TOKEN, CONSOLE_PAGE]);
     }
 }
 
-fn remove_all(directory: &Path) {
-    for name in [RUNNING, TOKEN, CONSOLE_PAGE] {
+fn remove(directory: &Path, names: &[&str]) {
+    for name in names {
         // A file that stays is harmless without the lock, and makes the next write fail.
         drop(std::fs::remove_file(directory.join(name)));
     }

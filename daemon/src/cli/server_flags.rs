@@ -1,6 +1,7 @@
 //! The flags that choose a node and a database, and the clients that they configure.
 
 use std::path::PathBuf;
+use std::sync::Once;
 use std::time::Duration;
 
 use clap::Args;
@@ -9,6 +10,7 @@ use kvdb_client::{Client, Database};
 
 use super::durations::duration;
 use super::failure::Failure;
+use super::output::note;
 use super::shell::flag;
 use crate::config::Settings;
 use crate::limits::WORK_TIMEOUT;
@@ -28,6 +30,19 @@ fn default_node() -> Option<LocalNode> {
 pub(super) fn default_server() -> String {
     let moved = default_node().filter(|it| it.has_moved);
     moved.map_or_else(|| DEFAULT_SERVER.to_owned(), |it| it.url)
+}
+
+/// Another user's node may have the default port, and would then get this user's data.
+fn warn_if_own_peer_has_stopped() {
+    static WARNED: Once = Once::new();
+    let settings = Settings::default().with_default_data_dir();
+    if settings.data_dir().is_some_and(LocalNode::has_stopped) {
+        WARNED.call_once(|| {
+            note(format!(
+                "your peer is not running, so this command goes to whichever node listens at {DEFAULT_SERVER}; start `kvdb peer`, or name a node with --server"
+            ));
+        });
+    }
 }
 
 /// The user's private node at this URL. It is in the default data directory, or in that of `KVDB_DATA_DIR`.
@@ -87,6 +102,9 @@ impl ServerArgs {
     }
 
     pub(super) fn client(&self) -> Result<Client, Failure> {
+        if self.server.is_none() {
+            warn_if_own_peer_has_stopped();
+        }
         let urls = self.urls();
         // A client sends its token to all its servers.
         let token = self.token.clone().or_else(|| match &urls[..] {

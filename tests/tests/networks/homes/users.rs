@@ -95,6 +95,7 @@ fn two_users_of_one_machine_each_get_their_own_peer() {
     ann.0.stop();
     bob.0.kill();
     bob.fails(3, "get /diary", "127.0.0.1:7070");
+    ann.fails(3, "get /diary", "your peer is not running");
     let log = bob.start("peer");
     assert!(!log.contains("in use"), "{log}");
     assert_says(&log, "ready http://127.0.0.1:7170");
