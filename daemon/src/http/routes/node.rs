@@ -71,7 +71,9 @@ async fn peers(call: Call) -> Reply<api::PeersResponse> {
 async fn dial(call: Call) -> Reply<api::Dialed> {
     let api::DialRequest { address } = call.json(r#"{"address": multiaddr}"#).await?;
     let address = address.parse().map_err(|error| {
-        Problem::bad_request(format!("address {address:?} is not a multiaddr: {error}"))
+        Problem::bad_request(format!(
+            "address {address:?} is not a multiaddr such as /ip4/10.0.0.2/tcp/7071: {error}"
+        ))
     })?;
     node::dial(&call.caller, address).await.map(Json)
 }

@@ -29,7 +29,9 @@ pub struct Token {
 #[non_exhaustive]
 pub enum TokenError {
     /// The prefix is missing.
-    #[error("not an invitation; `kvdb invite` prints one that starts with {PREFIX}")]
+    #[error(
+        "not an invitation; `kvdb invite` prints one that starts with {PREFIX}, whereas a ticket is for `kvdb subscribe`"
+    )]
     Prefix,
     /// The checksum or encoding is wrong.
     #[error(

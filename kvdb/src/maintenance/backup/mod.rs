@@ -79,8 +79,10 @@ pub struct BackupInfo {
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum BackupError {
-    /// The directory has files in it, but no backups.
-    #[error("the directory {path:?} is not empty and holds no backups; choose another one")]
+    /// The directory has no backups, and is to be read or has other files.
+    #[error(
+        "{path:?} holds no backups; choose a directory of backups or, for the first backup, an empty one"
+    )]
     NotABackup {
         /// The directory.
         path: PathBuf,
