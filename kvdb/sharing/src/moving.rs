@@ -72,7 +72,8 @@ impl Group {
         let mut group = Self::join(self.me, ticket, admission, None, host)?;
         let may_write = group.right() == Right::Write;
         match choice {
-            _ if blocks == 0 => {}
+            // The group has accepted the whole copy, even if its roster has lost the cutoffs that this node declared before it left.
+            _ if blocks == 0 => group.merge_copy(host),
             ExtraBlocks::Merge if may_write => group.merge_copy(host),
             ExtraBlocks::Refuse if Flaw::MoveMergesUnasked.is_active() => group.merge_copy(host),
             ExtraBlocks::SetAside => {
