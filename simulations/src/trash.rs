@@ -137,9 +137,10 @@ impl Trashes {
                 changes.push(Change::Remove(id.clone()));
             }
         }
-        if !TrashPurge::outlasts_replacement(&trash.erased, &view.state()?.merged()) {
+        let kept = TrashPurge::after_replacement(&trash.erased, &view.state()?.merged());
+        if kept != trash.erased {
             self.marks.push("trash_repaired_behind");
-            changes.push(Change::Horizon(VersionVector::default()));
+            changes.push(Change::Horizon(kept));
         }
         Ok(changes)
     }

@@ -101,9 +101,15 @@ impl TrashPurge {
             && !Flaw::PurgeSkipsTrash.is_active()
     }
 
-    /// Whether the stored horizon still holds once a repair has replaced the copy by one with the blocks `merged`. An older copy may
-    /// bring a purged value back, and lose it again.
-    pub fn outlasts_replacement(erased: &VersionVector, merged: &VersionVector) -> bool {
-        merged.dominates(erased) || Flaw::RepairKeepsTrashHorizon.is_active()
+    /// The part of the stored horizon that still holds once a repair has replaced the copy by one with the blocks `merged`. An older
+    /// copy may bring a purged value back, and lose it again.
+    pub fn after_replacement(erased: &VersionVector, merged: &VersionVector) -> VersionVector {
+        let mut kept = erased.clone();
+        if !Flaw::RepairKeepsTrashHorizon.is_active() {
+            for (replica, _) in erased.iter() {
+                kept.lower(replica, merged.get(&replica));
+            }
+        }
+        kept
     }
 }

@@ -119,7 +119,7 @@ fn erased_horizon(inner: &Inner, values: u32) -> Result<VersionVector, StoreErro
 }
 
 impl Assembly<'_> {
-    /// Passes the horizon of the last purge on to the copy that `set` installs, if it still holds there.
+    /// Passes the horizon of the last purge on to the copy that `set` installs, as far as it still holds there.
     pub(super) fn pass_on_horizon(&mut self, old: CopyNumbers, new: CopyNumbers, set: &WriteSet) {
         // A repair must not fail on a corrupt record. Without it, the next purge only erases more.
         let erased = erased_horizon(self.inner, old.values).unwrap_or_default();
@@ -133,11 +133,8 @@ impl Assembly<'_> {
         if erased.is_empty() {
             return;
         }
-        if TrashPurge::outlasts_replacement(&erased, &merged) {
-            self.batch
-                .put_cf(family, key, encode_horizon(&erased).bytes());
-        } else {
-            self.batch.delete_cf(family, key);
-        }
+        let kept = TrashPurge::after_replacement(&erased, &merged);
+        self.batch
+            .put_cf(family, key, encode_horizon(&kept).bytes());
     }
 }
