@@ -419,7 +419,7 @@ impl World {
         )
     }
 
-    /// A rollback undoes only the blocks of restricted nodes. Any other block must be on another node too.
+    /// A rollback undoes only the blocks of restricted nodes, and those that a user has set aside. Any other block must be on another node too.
     pub(super) fn audit_rollback(&mut self, id: NodeId, plan: &Rollback) -> Option<()> {
         self.groups.audit.rollbacks.insert(id);
         let counted = self.unrestricted_blocks(id, id)?;
@@ -433,7 +433,11 @@ impl World {
             elsewhere.merge(&self.shared_blocks(other));
         }
         elsewhere.merge(&self.blocks_of_failed_writers(id)?);
-        let dot = counted.first_beyond(&elsewhere)?;
+        let kept = self
+            .groups
+            .moves
+            .not_set_aside(&self.group_id(id)?, counted);
+        let dot = kept.first_beyond(&elsewhere)?;
         self.fail_group(NOT_LOST, &format!("n{id} undoes the last copy of {dot}"));
         Some(())
     }

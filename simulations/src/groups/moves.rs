@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crdt::{Dot, VersionVector};
+use crdt::{Dot, ReplicaId, VersionVector};
 use kvdb_proto::engine::machine::Work;
 use kvdb_proto::internal::trash::TrashPurge;
 use kvdb_sharing::{
@@ -26,6 +26,8 @@ pub(super) struct MovesAudit {
     written_in: BTreeMap<Dot, GroupId>,
     /// For each node that has arrived with further blocks, those that its group had then.
     pub(super) arrivals: BTreeMap<NodeId, VersionVector>,
+    /// For each group and each writer id whose later blocks a user has set aside there: the last block that the group had then.
+    set_aside: BTreeMap<GroupId, BTreeMap<ReplicaId, u64>>,
 }
 
 impl MovesAudit {
@@ -33,6 +35,18 @@ impl MovesAudit {
         if let Some(brought) = self.brought.get_mut(group) {
             brought.merge(blocks);
         }
+    }
+
+    /// The blocks among these that no user has set aside in the group.
+    pub(super) fn not_set_aside(
+        &self,
+        group: &GroupId,
+        mut blocks: VersionVector,
+    ) -> VersionVector {
+        for (replica, last) in self.set_aside.get(group).into_iter().flatten() {
+            blocks.lower(*replica, *last);
+        }
+        blocks
     }
 
     pub(super) fn is_from_other_group(&self, dot: &Dot, group: &GroupId) -> bool {
@@ -160,6 +174,13 @@ impl World {
         } else {
             VersionVector::default()
         };
+        if !brings_copy {
+            let extra = self.shared_blocks(id).beyond(new.target());
+            let set_aside = self.groups.moves.set_aside.entry(*group).or_default();
+            for (replica, _) in extra.iter() {
+                set_aside.insert(replica, new.target().get(&replica));
+            }
+        }
         self.groups.moves.bring(new.id(), &brought);
         self.groups.rights.accepted.merge(&brought);
         self.arrive(id, new.target());
