@@ -234,7 +234,8 @@ async fn puts_during_a_purge_survive() {
         }
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
-    assert!(purge.await.unwrap().is_complete());
+    let report = purge.await.unwrap();
+    assert!(report.is_complete(), "{report:?}");
     assert!(!dirs.iter().any(|dir| on_disk(dir.path(), &secret)));
     eventually("equal replicas", async || db_a.merged() == db_b.merged()).await;
     for (node, db) in [(a, db_a), (b, db_b)] {
