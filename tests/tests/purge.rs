@@ -50,6 +50,10 @@ async fn cluster<const N: usize>(dirs: &[TempDir; N], secret: &[u8]) -> [(Node, 
     for (_, db) in &nodes {
         db.wait_for_holders(dot, N, TIMEOUT).await.unwrap();
     }
+    // A purge asks the peers in the node's status, which lags behind the connections.
+    for (node, _) in &nodes {
+        eventually("the peers' status", async || node.peers().len() == N - 1).await;
+    }
     assert!(dirs.iter().all(|dir| on_disk(dir.path(), secret)));
     nodes.try_into().unwrap()
 }
