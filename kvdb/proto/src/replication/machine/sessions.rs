@@ -11,6 +11,9 @@ use crate::replication::sync::SessionId;
 use crate::replication::sync::contacts::Contact;
 use crate::replication::sync::peer_states::{PeerConnection, PeerStates};
 
+/// Movement within this time of a stream's opening may be only the start of its first frame.
+const STREAM_START: Moment = Moment::from_secs(3);
+
 /// A chosen proposal whose blocks a peer is known to have.
 #[derive(Debug, Clone, Copy)]
 pub struct MergedProposal {
@@ -106,7 +109,7 @@ impl<R> NetMachine<R> {
         let mut moving = self.moving_links();
         moving.retain(|peer, moved| {
             let link = self.links.get(peer);
-            link.is_some_and(|it| it.since + Moment::from_secs(3) <= *moved)
+            link.is_some_and(|it| it.since + STREAM_START <= *moved)
         });
         moving.into_keys().collect()
     }
