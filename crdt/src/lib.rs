@@ -27,13 +27,13 @@ pub mod internal {
     pub use crate::edge::reissue::manifest::{
         Fate, ListedOriginal, Manifest, Manifests, encloses, greatest,
     };
-    pub use crate::fleet::late::LateAttempts;
+    pub use crate::fleet::plain_attempt::fence_id;
     pub use crate::fleet::role::Role;
-    pub use crate::fleet::settlement::{plain_batch_id, retried_id, settled_id};
+    pub use crate::fleet::settlement::{replaced_id, retried_id, settled_id};
     pub use crate::interface::buffers::Buffers;
     pub use crate::interface::records::{PINNED_REQUESTS, displaced_id, refusal_id};
     pub use crate::interface::write::{
-        Action, IfExpiry, Lifetime, OrderVersion, Origin, QueuedWrite, Write, WriteOp,
+        Action, IfExpiry, Lifetime, OrderVersion, Origin, PlainAttempt, QueuedWrite, Write, WriteOp,
     };
     pub use crate::merge::inheritance::{keeps_expiry_of, updates_id};
     pub use crate::merge::replica::Site;

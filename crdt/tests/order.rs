@@ -9,7 +9,10 @@ mod outages;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use crdt::internal::{Action, Lifetime, OrderVersion, Origin, QueuedWrite, Write, WriteOp};
+use crdt::internal::{
+    Action, Lifetime, OrderVersion, Origin, QueuedWrite, Write, WriteOp, replaced_id, retried_id,
+    settled_id,
+};
 use crdt::testing::FakeSigner;
 use crdt::{
     Block, Condition, Dot, Durability, Effect, Env, Expiry, PendingLimits, Replica, RequestId,
@@ -211,9 +214,25 @@ impl Fleet {
     }
 
     fn propose_all(&mut self, at: usize, request: u8, ops: Vec<WriteOp>) -> Vec<Effect> {
+        self.propose_write(at, batch(request, ops, Origin::Local))
+    }
+
+    /// Agrees on records without ops.
+    fn record(&mut self, at: usize, ids: &[RequestId]) {
+        for id in ids {
+            let write = Write {
+                request: Some(*id),
+                ..Write::default()
+            };
+            let blocks = sealed(&self.propose_write(at, write));
+            self.nodes[at].deliver(blocks, 1);
+        }
+    }
+
+    fn propose_write(&mut self, at: usize, mut write: Write) -> Vec<Effect> {
         let node = &self.nodes[at];
         let nonce = self.random.next();
-        let mut write = batch(request, ops, Origin::Proposal(node.now));
+        write.origin = Origin::Proposal(node.now);
         write.order = self.order;
         let step = run(&mut resumed(node), node, write, nonce);
         let mut scratch = node.store.clone();
@@ -705,118 +724,46 @@ fn a_retry_survives_the_expiry_of_its_stranded_first_attempt() {
     assert_eq!(fleet.nodes[2].get(KEY).unwrap(), [1][..]);
 }
 
+/// The records of a settlement of release 0.7.0.
+fn settlement_of(request: u8) -> [RequestId; 2] {
+    [settled_id(RequestId([request; 16])), retried_id(&key(KEY))]
+}
+
 /// Commits the plain puts, each given by its holder and its request. Holder 1 then gets those of holder 0, and settles request 1.
-fn after_settlement(puts: &[(usize, u8)], expiry: u64) -> (Fleet, bool) {
+fn after_settlement(puts: &[(usize, u8)]) -> Fleet {
     let mut fleet = Fleet::new(1);
     for &(at, request) in puts {
         fleet.advance(10);
         let checked = Origin::Checked(WallTime(fleet.now));
-        fleet.commit(at, write(request, put(request, expiry), checked));
+        fleet.commit(at, write(request, put(request, u64::MAX), checked));
     }
     fleet.advance(10);
     fleet.pull(1, 0);
-    let effects = fleet.propose(1, 1, put(1, expiry));
-    fleet.nodes[1].deliver(sealed(&effects), 1);
-    let is_confirmed = (effects.iter()).any(|effect| matches!(effect, Effect::Written { .. }));
-    (fleet, is_confirmed)
-}
-
-#[test]
-fn a_settled_attempt_does_not_outrank_the_put_that_replaced_its_twin() {
-    for first in [1, 2] {
-        let (mut fleet, is_confirmed) = after_settlement(&[(0, 1), (0, 2), (2, 1)], u64::MAX);
-        assert!(is_confirmed);
-        fleet.pull(first, 3 - first);
-        assert_eq!(fleet.nodes[first].get(KEY).unwrap(), [2][..]);
-    }
-}
-
-#[test]
-fn a_settled_attempt_stays_if_it_has_superseded_its_replacement() {
-    let (mut fleet, _) = after_settlement(&[(0, 1), (0, 2), (2, 2), (2, 1)], u64::MAX);
-    fleet.settle();
-    assert_eq!(fleet.nodes[0].get(KEY).unwrap(), [1][..]);
-}
-
-#[test]
-fn a_late_attempt_is_reported_only_if_it_changes_the_value() {
-    let is_reported = |puts: &[(usize, u8)], receiver: u8, expiry: u64| {
-        let (mut fleet, _) = after_settlement(puts, u64::MAX);
-        fleet.nodes[0] = holder(receiver);
-        fleet.pull(0, 1);
-        fleet.advance(10);
-        let checked = Origin::Checked(WallTime(fleet.now));
-        fleet.commit(2, write(1, put(1, expiry), checked));
-        fleet.advance(10);
-        fleet.pull(0, 2);
-        fleet.nodes[0].replica.late_attempts().last.is_some()
-    };
-    let overwritten = [(0, 1), (0, 2), (2, 2)];
-    assert!(is_reported(&overwritten, 1, u64::MAX));
-    // The attempt has expired, and takes the value with it.
-    assert!(is_reported(&overwritten, 1, START + 55));
-    // Holder 100 signs the model's writes, and its own attempt may have reached no other disk.
-    assert!(!is_reported(&overwritten, 100, u64::MAX));
-    // The attempt replaces only its twin.
-    assert!(!is_reported(&[(0, 1)], 1, u64::MAX));
-    // The settlement removes the attempt.
-    assert!(!is_reported(&[(0, 1), (0, 2)], 1, u64::MAX));
-}
-
-/// Commits two attempts of put 1 at holders 0 and 2. Between them, holder 1 commits put 2. Holder 0 has the key that signs all of these.
-fn two_attempts_around_a_put() -> Fleet {
-    let mut fleet = Fleet::new(1);
-    fleet.nodes[0] = holder(100);
-    for (at, request) in [(0, 1), (1, 2), (2, 1)] {
-        let checked = Origin::Checked(WallTime(fleet.now));
-        fleet.commit(at, write(request, put(request, u64::MAX), checked));
-        fleet.advance(10);
-    }
-    fleet.pull(0, 1);
+    fleet.record(1, &settlement_of(1));
     fleet
 }
 
 #[test]
-fn the_author_of_the_earlier_attempt_reports_a_lost_update() {
-    let mut fleet = two_attempts_around_a_put();
-    // An update that replaces the first attempt itself would also replace the second.
-    fleet.commit(
-        0,
-        write(4, put(4, u64::MAX), Origin::Checked(WallTime(START + 15))),
-    );
-    let version = fleet.winner(0, START).map(|(_, dot)| dot);
-    let blocks = sealed(&fleet.propose(0, 3, if_match(put(3, u64::MAX), version)));
-    fleet.nodes[0].deliver(blocks, 1);
-    fleet.pull(0, 2);
-    let is_lost = fleet.nodes[0].get(KEY).unwrap() != [3][..];
-    let is_reported = fleet.nodes[0].replica.late_attempts().last.is_some();
-    assert!(is_lost && is_reported, "{is_lost} {is_reported}");
+fn a_settled_attempt_replaces_no_later_agreed_write() {
+    let mut fleet = after_settlement(&[(0, 1), (0, 2), (2, 1)]);
+    let version = fleet.winner(1, START).map(|(_, dot)| dot);
+    let blocks = sealed(&fleet.propose(1, 3, if_match(put(3, u64::MAX), version)));
+    fleet.nodes[1].deliver(blocks, 1);
+    fleet.settle();
+    assert_eq!(fleet.nodes[0].get(KEY).unwrap(), [3][..]);
 }
 
 #[test]
-fn a_holder_that_merges_both_attempts_at_once_reports_neither() {
-    let fleet = two_attempts_around_a_put();
-    let mut restored = holder(4);
-    restored.deliver([0, 2].map(|at| fleet.nodes[at].blocks()).concat(), 1);
-    assert_eq!(restored.get(KEY).unwrap(), [1][..]);
-    assert_eq!(restored.replica.late_attempts().last, None);
-}
-
-#[test]
-fn a_retry_is_unconfirmed_while_another_attempt_could_end_the_value() {
-    assert!(!after_settlement(&[(0, 1), (0, 2)], START + HOUR).1);
-    let (mut fleet, is_confirmed) = after_settlement(&[(0, 1), (1, 2)], u64::MAX);
-    assert!(!is_confirmed);
-    fleet.advance(10);
-    fleet.commit(2, write(4, put(4, u64::MAX), Origin::Edge));
-    fleet.pull(1, 2);
-    let effects = fleet.propose(1, 1, put(1, u64::MAX));
-    assert!(matches!(effects[..], [Effect::Refused { .. }]));
-    fleet.advance(10);
-    let checked = Origin::Checked(WallTime(fleet.now));
-    fleet.commit(1, write(3, put(3, u64::MAX), checked));
-    let effects = fleet.propose(1, 1, put(1, u64::MAX));
-    assert!(matches!(effects[..], [Effect::Written { .. }]));
+fn a_settled_attempt_yields_to_its_replacement_unless_it_has_superseded_that() {
+    let unseen = [(0, 1), (0, 2), (2, 1)];
+    let superseded = [(0, 1), (0, 2), (2, 2), (2, 1)];
+    for (puts, value) in [(&unseen[..], 2), (&superseded, 1)] {
+        let mut fleet = after_settlement(puts);
+        fleet.record(1, &[replaced_id(RequestId([1; 16]))]);
+        fleet.pull(1, 2);
+        fleet.settle();
+        assert_eq!(fleet.nodes[0].get(KEY).unwrap(), [value][..]);
+    }
 }
 
 #[test]
@@ -878,66 +825,4 @@ fn an_update_of_one_attempt_also_replaces_a_later_one() {
     fleet.commit(1, write(1, put(1, u64::MAX), checked));
     fleet.settle();
     assert_eq!(fleet.nodes[2].get(KEY).unwrap(), [2][..]);
-}
-
-fn puts(keys: usize, value: u8, expiry: u64) -> Vec<WriteOp> {
-    let op = |number| WriteOp {
-        key: key(&format!("/{number}")),
-        ..put(value, expiry)
-    };
-    (0..keys).map(op).collect()
-}
-
-#[test]
-fn stranded_attempts_take_the_expiry_of_the_settled_one() {
-    // The larger batch needs more records than a block can have.
-    for keys in [1, 4_200] {
-        let mut fleet = Fleet::new(1);
-        for at in [0, 2] {
-            let checked = Origin::Checked(WallTime(fleet.now));
-            fleet.commit(at, batch(1, puts(keys, 1, fleet.now + 5_000), checked));
-            fleet.advance(1_000);
-        }
-        let blocks = sealed(&fleet.propose_all(0, 1, puts(keys, 1, fleet.now + 5_000)));
-        fleet.nodes[0].deliver(blocks, 1);
-        let repeated = fleet.propose_all(0, 1, puts(keys, 1, fleet.now + 5_000));
-        assert!(matches!(repeated[..], [Effect::Written { .. }]));
-        fleet.pull(0, 2);
-        for number in 0..keys {
-            let row = fleet.nodes[0].row(&format!("/{number}"));
-            let expiries: Vec<_> = row.siblings().iter().map(|it| it.expiry).collect();
-            assert_eq!(expiries, [Expiry::at_unix_ms(START + 5_000)]);
-        }
-    }
-}
-
-#[test]
-fn a_settlement_undoes_no_concurrent_touch() {
-    for expiry in [START + 1_000, START + 9_000] {
-        let mut fleet = Fleet::new(1);
-        let checked = Origin::Checked(WallTime(START));
-        fleet.commit(0, write(1, put(1, START + 5_000), checked));
-        fleet.settle();
-        let expiry = Expiry::at_unix_ms(expiry);
-        let touch = WriteOp::new(key(KEY), Action::Touch(expiry.into()));
-        fleet.commit(2, write(2, touch, Origin::Edge));
-        let blocks = sealed(&fleet.propose(0, 1, put(1, START + 5_000)));
-        assert_eq!(blocks.len(), 1);
-        fleet.nodes[0].deliver(blocks, 1);
-        fleet.settle();
-        assert_eq!(fleet.nodes[1].row(KEY).siblings()[0].expiry, expiry);
-    }
-}
-
-#[test]
-fn only_a_batch_without_agreement_waits_for_its_other_attempts() {
-    let now = WallTime(START);
-    for (origin, waits) in [(Origin::Checked(now), true), (Origin::Proposal(now), false)] {
-        let mut fleet = Fleet::new(1);
-        fleet.commit(0, batch(1, puts(2, 1, u64::MAX), origin));
-        fleet.commit(0, batch(2, puts(1, 2, u64::MAX), Origin::Checked(now)));
-        let effects = fleet.propose_all(0, 1, puts(2, 1, u64::MAX));
-        let is_refused = |effect: &Effect| matches!(effect, Effect::Refused { .. });
-        assert_eq!(effects.iter().any(is_refused), waits);
-    }
 }

@@ -3,7 +3,7 @@
 use std::sync::OnceLock;
 
 use bytes::Bytes;
-use crdt::internal::{Write, WriteOp};
+use crdt::internal::{PlainAttempt, Write, WriteOp};
 use crdt::{Durability, Key, LocalOp, RequestId};
 #[doc(inline)]
 pub use kvdb_proto::Op;
@@ -63,10 +63,19 @@ impl Batch {
     /// precondition no longer holds. The id replicates with the block, so any node that has the block recognizes the retry.
     ///
     /// A batch that was rejected or had nothing to write leaves no record, so its retry is evaluated again.
+    /// In a fleet, a batch with an id of yours goes through agreement, since it may be a retry.
     #[must_use]
     pub fn request(mut self, request: RequestId) -> Self {
         self.write.request = Some(request);
         self
+    }
+
+    /// As [`Self::request`], and says which attempt of the request a fleet may commit without agreement.
+    #[must_use]
+    #[doc(hidden, alias = "internal")]
+    pub fn attempt_of(mut self, request: RequestId, plain: PlainAttempt) -> Self {
+        self.write.plain = plain;
+        self.request(request)
     }
 
     /// The ops, in order, with each TTL converted to an expiry at the time of the first call. The result shows neither that an op keeps the

@@ -34,7 +34,7 @@ const LAYERS: [(&str, &[&str], &str); 7] = [
     (
         "crdt/src/fleet",
         &["super", "crate::fleet"],
-        "role ended settlement precedence duplicates",
+        "role plain_attempt ended settlement precedence duplicates",
     ),
     ("kvdb/proto/src", &["crate"], PROTO_LAYERS),
     (

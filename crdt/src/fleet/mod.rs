@@ -3,7 +3,7 @@
 
 pub(crate) mod duplicates;
 pub(crate) mod ended;
-pub(crate) mod late;
+pub(crate) mod plain_attempt;
 pub(crate) mod precedence;
 pub(crate) mod role;
 pub(crate) mod settlement;

@@ -189,7 +189,11 @@ pub enum WriteRefusal {
         /// The block that applied the request.
         dot: Dot,
     },
-    /// Between a fleet's decider and its store: a retried put exists, but another of its attempts could still replace the key's value.
+    /// Between a fleet's members: the holder may not commit this attempt without agreement.
+    #[doc(hidden)]
+    #[error("the write needs the holders' agreement; retry with the same request id")]
+    NeedsAgreement,
+    /// No longer reported.
     #[doc(hidden)]
     #[error("the request was already committed as {dot}, but cannot be confirmed yet")]
     Unsettled {

@@ -44,6 +44,20 @@ pub struct Write {
     pub may_link: bool,
     /// The version of the ordering rules that all holders apply.
     pub order: OrderVersion,
+    /// The attempt of the request that a fleet may commit without agreement.
+    pub plain: PlainAttempt,
+}
+
+/// The attempt of a write's request that a fleet may commit without agreement.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum PlainAttempt {
+    /// None, so one round of agreement suffices.
+    #[default]
+    Never,
+    /// This one.
+    This,
+    /// Another one, which may still be under way.
+    Another,
 }
 
 /// A version of the rules that order the writes of a key in a fleet. Blocks show which one applies to them.
@@ -52,7 +66,7 @@ pub enum OrderVersion {
     /// The rules of release 0.6.0.
     #[default]
     V1,
-    /// Adds settlements of retried puts, and agreed writes that come after expired puts.
+    /// Adds agreed writes that come after expired puts, and that end all attempts of a put.
     V2,
 }
 

@@ -250,15 +250,6 @@ impl GroupCommit {
         self.answers.insert(id, SmallVec::new());
     }
 
-    /// Adds an op that has no waiting caller, and sets the role of its block.
-    pub(crate) fn add_op(&mut self, op: Op, role: Role) {
-        self.bytes += op_bytes(&op);
-        self.roles.block = Some(role);
-        let terms = Kind::Seen;
-        let asked = false;
-        self.ops.insert(op.key.clone(), Joined { op, terms, asked });
-    }
-
     /// Checks a write against the rows and against the group's earlier writes. `own` is the writer
     /// that will seal the group, or `None` if it has not written yet.
     pub(crate) fn judge<V: View>(

@@ -17,7 +17,6 @@ use crate::data::sign::Signer;
 use crate::edge::omitted::Omitted;
 use crate::edge::reissue::Reissues;
 use crate::fleet::duplicates::Duplicates;
-use crate::fleet::late::LateAttempts;
 use crate::fleet::precedence::Precedence;
 use crate::interface::buffers::Buffers;
 use crate::interface::effect::Effect;
@@ -83,7 +82,6 @@ pub struct Replica {
     duplicates: Duplicates,
     inheritance: Inheritance,
     precedence: Precedence,
-    late: LateAttempts,
     pub(crate) reissues: Reissues,
     hashes: ValueHashes,
 }
@@ -113,7 +111,6 @@ impl Replica {
             duplicates: Duplicates::default(),
             inheritance: Inheritance::default(),
             precedence: Precedence::new(state.meta.clock),
-            late: LateAttempts::default(),
             reissues: Reissues::default(),
             hashes: ValueHashes::default(),
         }
@@ -150,7 +147,6 @@ impl Replica {
 
     pub(crate) fn finish_with(&mut self, turn: Turn, spare: &mut Buffers) -> Step {
         self.meta.clock = self.clock.last();
-        self.late.finish_turn(self.now);
         let step = Step::new(self.database, turn, &self.heads, self.meta, spare);
         self.meta = step.meta();
         step
@@ -377,13 +373,6 @@ impl Replica {
     #[doc(hidden, alias = "internal")]
     pub fn set_site(&mut self, site: Option<Site>) {
         self.site = site;
-    }
-
-    /// The late attempts of retried puts that have changed a value at this holder.
-    #[must_use]
-    #[doc(hidden, alias = "internal")]
-    pub fn late_attempts(&self) -> &LateAttempts {
-        &self.late
     }
 
     /// Makes the next local write draw a new writer id, if the current one is among these.

@@ -5,11 +5,12 @@ use super::mutation::mutations;
 mutations! {
     /// An injectable bug, like a [`Mutation`](super::Mutation).
     Flaw:
-    SettledAttemptWins "fleet-settled-attempt-wins" "A late attempt of a settled put replaces the agreed writes after its settlement."
-    AbsenceUnsettled "fleet-absence-unsettled" "The settlement of a put whose key is absent includes no delete."
-    ReplacedAttemptStays "fleet-replaced-attempt-stays" "A late attempt stays although its settlement found the put replaced."
-    ExposedRetryConfirmed "fleet-exposed-retry-confirmed" "A retry is confirmed although another attempt may have superseded the value."
-    ExpiryUnsettled "fleet-expiry-unsettled" "A settlement leaves each attempt its own expiry."
+    RetryPlain "fleet-retry-plain" "A client's retry is a second plain attempt."
+    RepeatPlain "fleet-repeat-plain" "A member makes a second plain attempt when a proxy repeats the first."
+    ReroutePlain "fleet-reroute-plain" "A member sends a plain attempt to a second holder after an unknown outcome."
+    RetryUnfenced "fleet-retry-unfenced" "A retry is agreed in one round, without a fence."
+    FenceIgnored "fleet-fence-ignored" "A holder commits a plain attempt although it has the request's fence."
+    OfflineValueRaisesAttempt "fleet-offline-value-raises-attempt" "A plain attempt is stamped above a later value that passed no quorum check."
     EndedAttemptForgotten "fleet-ended-attempt-forgotten" "An agreed write that replaces an attempt does not end the higher ones."
     PurgeSkipsTrash "purge-skips-trash" "A purge erases nothing from the trash."
     TrashHorizonIgnored "trash-horizon-ignored" "Each repetition of a purge erases the trash again."

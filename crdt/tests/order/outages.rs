@@ -1,36 +1,56 @@
-//! A random model of one put whose attempts are stranded at holders that are cut off, one holder at a time.
+//! A random model of one put that is retried while its plain attempt is delayed, or stranded at a holder that is cut off.
 //!
-//! Other clients put, update, delete and read between the attempts and after the confirmation. Holders restart, discard all history
-//! after a sync with another holder, and catch up by snapshot.
+//! The plain attempt's quorum check and its commit each happen at any step of the retry, also within a round of agreement. Other clients
+//! put, update, delete and read meanwhile and afterwards. Holders restart, discard all history after a sync with another holder, and catch
+//! up by snapshot. The stranded holder may receive an edge replica's value, or lose its disk and later return from a backup.
 //!
-//! Each attempt may take effect while the put is unconfirmed, and none afterwards. A retry that the decider refuses is repeated after
-//! more calls, and at last when no holder is cut off. The put may have a TTL, and may be part of an import's batch.
+//! The put must take effect once, before it is confirmed. It may have a TTL, and may be part of an import's batch.
 
-use crdt::{Input, OpOutcome, WriteRefusal};
+use crdt::Input;
+use crdt::internal::{PlainAttempt, fence_id};
 
 use super::*;
 
 const REQUEST: u8 = 200;
 
+/// How a retry is written.
+#[derive(Clone, Copy, PartialEq)]
+enum Retry {
+    /// By agreement, after a fence.
+    Fenced,
+    /// By agreement, in one round.
+    Unfenced,
+    /// As a second plain attempt, as in a fleet with a member of release 0.7.0.
+    Plain,
+}
+
+/// The progress of the plain attempt.
+#[derive(Clone, Copy)]
+enum Progress {
+    Sent,
+    Checked { at: usize, began: WallTime },
+    Ended,
+}
+
 struct Outages {
     fleet: Fleet,
     cut: Option<usize>,
-    order: OrderVersion,
+    retry: Retry,
+    plain: Progress,
     /// The TTL of the retried put, which each attempt counts from its own start. It ends after the last write of the history.
     ttl: Option<u64>,
-    /// The expiry of each committed attempt.
+    /// The expiry of each attempt.
     expiries: Vec<u64>,
     /// The retried write also puts another key.
     is_batch: bool,
 }
 
 impl Outages {
-    fn expiry(&self) -> u64 {
-        self.ttl.map_or(u64::MAX, |ttl| self.fleet.now + ttl)
-    }
-
-    fn retried_ops(&self) -> Vec<WriteOp> {
-        let op = put(REQUEST, self.expiry());
+    /// The ops of an attempt that starts at `time`.
+    fn retried_ops(&mut self, time: u64) -> Vec<WriteOp> {
+        let expiry = self.ttl.map_or(u64::MAX, |ttl| time + ttl);
+        self.expiries.push(expiry);
+        let op = put(REQUEST, expiry);
         let other = self.is_batch.then(|| WriteOp {
             key: key("/other"),
             ..op.clone()
@@ -70,51 +90,97 @@ impl Outages {
         self.fleet.advance(3);
     }
 
-    /// Returns `false` for a retry that cannot be confirmed.
-    fn agree(&mut self, at: usize, request: u8, ops: Vec<WriteOp>) -> bool {
-        self.fleet.order = self.order;
+    fn agree(&mut self, at: usize, request: u8, ops: Vec<WriteOp>) {
         let effects = self.fleet.propose_all(at, request, ops);
         self.fleet.nodes[at].deliver(sealed(&effects), 1);
-        !effects.iter().any(|effect| {
-            matches!(
-                effect,
-                Effect::Refused {
-                    refusal: WriteRefusal::Unsettled { .. },
-                    ..
-                }
-            )
-        })
     }
 
-    fn confirm_retry(&mut self) {
-        for _ in 0..2 {
-            let at = self.check();
-            let is_confirmed = self.agree(at, REQUEST, self.retried_ops());
-            self.replicate(at);
-            if is_confirmed {
-                return;
+    /// Takes the plain attempt's next step. Its quorum check avoids `busy`, a holder with a block that no other has yet.
+    fn advance_plain(&mut self, busy: Option<usize>) {
+        self.fleet.advance(3);
+        match self.plain {
+            Progress::Sent => {
+                let other = busy.unwrap_or_else(|| self.fleet.random.below(3));
+                let at = self.fleet.other(other);
+                self.fleet.pull(at, 3 - at - other);
+                let began = WallTime(self.fleet.now);
+                self.plain = Progress::Checked { at, began };
+                self.cut = (self.fleet.random.below(4) > 0).then_some(at);
             }
+            Progress::Checked { at, began } => {
+                if self.fleet.random.below(4) == 0 {
+                    self.strand_another_put(at, Origin::Edge);
+                }
+                let mut write = batch(REQUEST, self.retried_ops(began.0), Origin::Checked(began));
+                write.plain = PlainAttempt::This;
+                self.fleet.commit(at, write);
+                self.plain = Progress::Ended;
+            }
+            Progress::Ended => {}
+        }
+    }
+
+    fn maybe_advance_plain(&mut self, busy: Option<usize>) {
+        while self.fleet.random.below(3) == 0 {
+            self.advance_plain(busy);
+        }
+    }
+
+    /// One round of a retry. Its first decider may fail before a quorum has the proposal, which then has no effect.
+    fn round(&mut self, write: Write) {
+        if self.fleet.random.below(4) == 0 {
             self.calls();
         }
-        self.cut = None;
-        self.fleet.settle();
-        self.fleet.advance(3);
+        let at = self.check();
+        let now = WallTime(self.fleet.now);
+        if self.retry == Retry::Plain {
+            let origin = Origin::Checked(now);
+            self.fleet.commit(at, Write { origin, ..write });
+        } else {
+            let effects = self.fleet.propose_write(at, write);
+            self.fleet.nodes[at].deliver(sealed(&effects), 1);
+        }
+        // A put that overlaps with the round, at the other two holders.
+        if self.cut.is_none() && self.fleet.random.below(3) == 0 {
+            self.overlapping_put(at);
+        }
+        self.maybe_advance_plain(Some(at));
+        self.replicate(at);
     }
 
-    /// A put at the holder that has just been cut off with an attempt. Its client never learns the outcome.
-    fn strand_another_put(&mut self, at: usize) {
+    fn overlapping_put(&mut self, busy: usize) {
         self.fleet.advance(3);
+        let at = self.fleet.other(busy);
+        let other = 3 - at - busy;
+        self.fleet.pull(at, other);
+        self.strand_another_put(at, Origin::Checked(WallTime(self.fleet.now)));
+        self.fleet.pull(other, at);
+        self.fleet.history.last_mut().unwrap().end = self.fleet.now;
+    }
+
+    /// A put that reaches only this holder. Its client never learns the outcome.
+    fn strand_another_put(&mut self, at: usize, origin: Origin) {
         let start = self.fleet.now;
         let request = self.fleet.history.len();
         let request = u8::try_from(request).unwrap();
-        let checked = Origin::Checked(WallTime(start));
-        (self.fleet).commit(at, write(request, put(request, u64::MAX), checked));
+        (self.fleet).commit(at, write(request, put(request, u64::MAX), origin));
         self.fleet.history.push(Call {
             start,
             end: u64::MAX,
             found: None,
             leaves: Some(Some((request, u64::MAX))),
         });
+        self.fleet.advance(3);
+    }
+
+    /// Replaces the disk of the holder that is cut off, and returns that holder with its old disk.
+    fn lose_disk(&mut self) -> Option<(usize, Node)> {
+        let is_lost = matches!(self.plain, Progress::Ended) && self.fleet.random.below(3) == 0;
+        let at = self.cut.take_if(|_| is_lost)?;
+        let old = std::mem::replace(&mut self.fleet.nodes[at], holder(4));
+        self.fleet.advance(3);
+        self.fleet.settle();
+        Some((at, old))
     }
 
     /// A call of another client, which completes. `kind` selects a put, an update, a delete or a read.
@@ -186,45 +252,35 @@ impl Outages {
         }
     }
 
-    /// Commits an attempt, and returns its holder and whether that had an earlier one.
-    fn attempt(&mut self) -> (usize, bool) {
-        let at = self.check();
-        let checked = Origin::Checked(WallTime(self.fleet.now));
-        let effects = self
-            .fleet
-            .commit(at, batch(REQUEST, self.retried_ops(), checked));
-        let is_repeated = |it: &Effect| matches!(it, Effect::Written { outcome, .. } if outcome.ops.contains(&OpOutcome::Repeated));
-        let is_repeated = effects.iter().any(is_repeated);
-        if !is_repeated {
-            self.expiries.push(self.expiry());
-        }
-        (at, is_repeated)
-    }
-
     /// Whether the history is allowed.
     fn run(mut self) -> Result<(), Vec<Call>> {
         self.calls();
         let start = self.fleet.now;
-        let stranded = self.fleet.random.below(3);
-        for _ in 0..stranded {
-            let at = self.attempt().0;
-            self.cut = Some(at);
-            if self.fleet.random.below(4) == 0 {
-                self.strand_another_put(at);
-            }
-            self.calls();
+        self.maybe_advance_plain(None);
+        self.calls();
+        let backup = self.lose_disk();
+        if self.retry == Retry::Fenced {
+            self.round(Write {
+                request: Some(fence_id(RequestId([REQUEST; 16]))),
+                ..Write::default()
+            });
         }
-        let (at, is_repeated) = self.attempt();
-        self.replicate(at);
-        if is_repeated {
-            self.confirm_retry();
-        }
+        let ops = self.retried_ops(self.fleet.now);
+        self.round(batch(REQUEST, ops, Origin::Local));
         let end = self.fleet.now;
         self.call(3);
         self.calls();
+        self.advance_plain(None);
+        self.advance_plain(None);
+        if let Some(at) = self.cut
+            && self.fleet.random.below(4) == 0
+        {
+            self.strand_another_put(at, Origin::Edge);
+        }
         if self.ttl.is_some() && self.fleet.random.below(2) == 0 {
             // Only the first attempt has expired when the last holder returns.
-            self.fleet.advance(self.expiries[0] - self.fleet.now);
+            let first = self.expiries.iter().min().unwrap();
+            self.fleet.advance(first - self.fleet.now);
             self.call(3);
             self.cut = None;
         } else {
@@ -232,19 +288,20 @@ impl Outages {
             self.calls();
         }
         self.fleet.settle();
+        if let Some((at, old)) = backup {
+            self.fleet.nodes[at] = old;
+            self.fleet.advance(3);
+            self.fleet.settle();
+        }
         self.call(3);
-        let attempt = |expiry: &u64| Call {
-            start,
-            end,
-            found: None,
-            leaves: Some(Some((REQUEST, *expiry))),
-        };
-        let is_allowed = self.expiries.iter().map(attempt).any(|attempt| {
-            let mut history = self.fleet.history.clone();
-            (0..=stranded).any(|_| {
-                history.push(attempt);
-                is_linearizable(&history, None)
-            })
+        let is_allowed = self.expiries.iter().any(|expiry| {
+            let attempt = Call {
+                start,
+                end,
+                found: None,
+                leaves: Some(Some((REQUEST, *expiry))),
+            };
+            is_linearizable(&[&self.fleet.history[..], &[attempt]].concat(), None)
         });
         is_allowed.then_some(()).ok_or(self.fleet.history)
     }
@@ -259,7 +316,7 @@ fn random_expiry(fleet: &mut Fleet) -> u64 {
     }
 }
 
-fn wrong_histories(order: OrderVersion) -> Vec<(u64, Vec<Call>)> {
+fn wrong_histories(retry: Retry) -> Vec<(u64, Vec<Call>)> {
     let run = |seed| {
         let mut fleet = Fleet::new(seed);
         let ttl = (fleet.random.below(3) == 0).then_some(HOUR);
@@ -267,7 +324,8 @@ fn wrong_histories(order: OrderVersion) -> Vec<(u64, Vec<Call>)> {
         let outages = Outages {
             fleet,
             cut: None,
-            order,
+            retry,
+            plain: Progress::Sent,
             ttl,
             expiries: Vec::new(),
             is_batch,
@@ -279,61 +337,46 @@ fn wrong_histories(order: OrderVersion) -> Vec<(u64, Vec<Call>)> {
 
 #[test]
 fn a_confirmed_put_never_takes_effect_again() {
-    let wrong = wrong_histories(OrderVersion::V2);
+    let wrong = wrong_histories(Retry::Fenced);
     let shortest = wrong.iter().min_by_key(|(_, calls)| calls.len());
     assert!(wrong.is_empty(), "{} fail: {shortest:?}", wrong.len());
 }
 
-/// Puts race within the same milliseconds, are committed at several holders, and are settled at any time.
-///
-/// Some expire at once. The key is read as of the start, since an absent edge replica may have renewed those.
 #[test]
-fn settlements_of_racing_puts_never_lose_the_key() {
+fn the_model_finds_that_a_plain_or_unfenced_retry_takes_effect_again() {
+    assert!(!wrong_histories(Retry::Plain).is_empty());
+    assert!(!wrong_histories(Retry::Unfenced).is_empty());
+}
+
+/// During an upgrade, racing puts are committed at several holders, and are agreed or settled at any time.
+#[test]
+fn retries_in_a_mixed_fleet_never_lose_the_key() {
     for seed in 0..histories() {
         let mut fleet = Fleet::new(seed);
-        let has_twins = seed % 2 == 0;
-        let expiring_percent = if seed % 4 == 1 { 80 } else { 0 };
-        let mut puts = Vec::new();
         for step in 0..24 {
             let at = fleet.random.below(3);
-            let ms = fleet.random.below(3) / 2;
             let other = fleet.other(at);
             let earlier = u8::try_from(fleet.random.below(usize::from(step) + 1)).unwrap();
             let checked = Origin::Checked(WallTime(fleet.now));
-            let expiry = (fleet.random.below(100) < expiring_percent).then_some(fleet.now + 1);
-            puts.push(put(step, expiry.unwrap_or(u64::MAX)));
-            let op = |request| puts[usize::from(request)].clone();
-            let is_recorded = |fleet: &Fleet| {
-                let view = fleet.nodes[at].store.view(&database()).unwrap();
-                view.request(&RequestId([earlier; 16])).unwrap().is_some()
-            };
-            match fleet.random.below(6) {
-                0 | 1 => drop(fleet.commit(at, write(step, op(step), checked))),
-                2 if has_twins => {
-                    fleet.commit(at, write(earlier, op(earlier), checked));
-                }
-                3 | 4 if is_recorded(&fleet) => {
+            match fleet.random.below(7) {
+                0 | 1 => drop(fleet.commit(at, write(step, put(step, u64::MAX), checked))),
+                2 => drop(fleet.commit(at, write(earlier, put(earlier, u64::MAX), checked))),
+                kind @ (3 | 4) => {
                     fleet.pull(at, fleet.decider);
                     fleet.decider = at;
-                    let before = fleet.winner(at, START);
-                    let blocks = sealed(&fleet.propose(at, earlier, op(earlier)));
+                    let blocks = sealed(&fleet.propose(at, earlier, put(earlier, u64::MAX)));
                     fleet.nodes[at].deliver(blocks, 1);
-                    let after = fleet.winner(at, START);
-                    assert_eq!(before.is_some(), after.is_some(), "seed {seed}");
-                    // A late attempt of another settled put may be the value, and then goes.
-                    assert!(has_twins || before == after, "seed {seed}");
+                    if kind == 4 {
+                        fleet.record(at, &settlement_of(earlier));
+                    }
                 }
                 _ => fleet.pull(at, other),
             }
+            let ms = fleet.random.below(3) / 2;
             fleet.advance(ms as u64);
         }
         fleet.settle();
         let has_written = !fleet.nodes[0].blocks().is_empty();
         assert_eq!(fleet.winner(0, START).is_some(), has_written, "seed {seed}");
     }
-}
-
-#[test]
-fn the_model_finds_that_an_unsettled_retry_takes_effect_again() {
-    assert!(!wrong_histories(OrderVersion::V1).is_empty());
 }

@@ -19,6 +19,8 @@ use crate::service::{Caller, Kvdb, Membership, Service, databases};
 
 /// In a request, the id of the fleet that must serve it, or `any`. The response then has the id.
 pub(super) const FLEET: HeaderName = HeaderName::from_static("kvdb-fleet");
+/// In a member's response to a change, the id of its process. In a request, the only process that may commit it without agreement.
+pub(super) const PROCESS: HeaderName = HeaderName::from_static("kvdb-process");
 
 /// The HTTP API of a running node. Cloning is cheap.
 #[derive(Clone)]
@@ -27,6 +29,7 @@ pub struct App {
     /// The listening address, which an open API accepts as `Host`.
     address: IpAddr,
     member_id: Option<HeaderValue>,
+    process_id: HeaderValue,
     allowed_origins: Arc<[Origin]>,
 }
 
@@ -57,6 +60,7 @@ impl App {
     fn of(service: Service, http: &HttpConfig) -> Self {
         Self {
             member_id: service.member_id().map(|id| text_header(id.to_string())),
+            process_id: text_header(&service.process_id),
             service: Arc::new(service),
             address: http.listen.ip(),
             allowed_origins: Arc::default(),
@@ -114,6 +118,7 @@ impl App {
         // Clients find a holder by the name on `/readyz`, and must not move to one that would refuse them.
         let is_named = !(request.uri().path() == "/readyz"
             && caller.as_ref().is_ok_and(Caller::has_unknown_token));
+        let is_change = !request.method().is_safe();
         let (route, mut response) =
             if origin.is_some() && caller.is_ok() && cors::is_preflight(&request) {
                 ("preflight", cors::preflight())
@@ -129,6 +134,9 @@ impl App {
         let headers = response.headers_mut();
         if let Some(id) = self.member_id.as_ref().filter(|_| is_named && status < 400) {
             headers.entry(SERVED_BY).or_insert_with(|| id.clone());
+            if is_change {
+                headers.insert(PROCESS, self.process_id.clone());
+            }
         }
         if let Ok(Some(Some(id))) = fleet {
             headers.insert(FLEET, text_header(id));

@@ -233,7 +233,14 @@ impl Call {
                 &RETRY_AGE,
                 "the milliseconds since the first attempt",
             )?;
-            caller = caller.for_change(received, not_after, age.map(Duration::from_millis));
+            let age = age.map(Duration::from_millis);
+            let process = head.headers.get(&super::app::PROCESS);
+            caller = caller.for_change(
+                received,
+                not_after,
+                age,
+                process.map(axum::http::HeaderValue::as_bytes),
+            );
             caller.check_window()?;
             if endpoint.scope == Some(Scope::Admin) {
                 exchange.changer.get_or_init(|| caller.clone());

@@ -636,7 +636,7 @@ async fn flush(
     let client = tracing::field::display(client.address);
     tracing::info!(target: "kvdb::audit", token, action = "redis_flushdb", %database, allowed = allowed.is_ok(), client, "admin request");
     allowed?;
-    let caller = &caller.clone().for_change(Instant::now(), None, None);
+    let caller = &caller.clone().for_change(Instant::now(), None, None, None);
     let write = Write {
         caller,
         database: database.clone(),

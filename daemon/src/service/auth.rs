@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crdt::WallTime;
+use crdt::internal::PlainAttempt;
 use hoarder::Fleet;
 use hoarder::internal::Handle;
 use kvdb::{DatabaseName, PeerId, RequestId};
@@ -84,6 +85,7 @@ impl Caller {
         received: Instant,
         not_after: Option<WallTime>,
         age: Option<Duration>,
+        process: Option<&[u8]>,
     ) -> Self {
         let end = not_after.and_then(|end| {
             // Read first, so that a pause between the two shortens the window.
@@ -96,10 +98,16 @@ impl Caller {
                 .checked_sub(age.min(RETRY_WINDOW))
                 .unwrap_or(self.service.started)
         });
+        let plain = match process {
+            None => PlainAttempt::Never,
+            Some(id) if id == self.service.process_id.as_bytes() => PlainAttempt::This,
+            Some(_) => PlainAttempt::Another,
+        };
         self.window = Some(Window {
             received,
             end,
             began,
+            plain,
         });
         self
     }
@@ -107,6 +115,12 @@ impl Caller {
     /// When the client began the call that this request retries.
     pub(super) fn began(&self) -> Option<Instant> {
         self.window?.began
+    }
+
+    /// The attempt of the client's request that a fleet may commit without agreement.
+    pub(super) fn plain_attempt(&self) -> PlainAttempt {
+        self.window
+            .map_or(PlainAttempt::Never, |window| window.plain)
     }
 
     /// Fails if the client may have moved on.

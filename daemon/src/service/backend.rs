@@ -40,6 +40,8 @@ pub(crate) struct Service {
     pub(super) id: PeerId,
     pub(crate) tokens: Arc<TokenStore>,
     pub(super) started: Instant,
+    /// Differs for each start, since only this process knows which requests it has already attempted.
+    pub(crate) process_id: String,
     pub(crate) stopping: watch::Sender<bool>,
     /// When a failed authentication was last logged.
     pub(super) rejection_logged: Mutex<Option<Instant>>,
@@ -80,6 +82,7 @@ impl Service {
             node,
             tokens,
             started: Instant::now(),
+            process_id: hex::encode(hoarder::new_request().0),
             stopping: watch::Sender::new(false),
             rejection_logged: Mutex::default(),
             replacement: OnceLock::new(),

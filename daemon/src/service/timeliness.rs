@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use crdt::internal::PlainAttempt;
 use kvdb::DatabaseName;
 use parking_lot::Mutex;
 
@@ -82,6 +83,8 @@ pub(super) struct Window {
     pub(super) end: Option<Instant>,
     /// When the client began the call, if an earlier attempt may have been written.
     pub(super) began: Option<Instant>,
+    /// What the client says about the attempts of its request ids.
+    pub(super) plain: PlainAttempt,
 }
 
 impl Window {
@@ -90,6 +93,7 @@ impl Window {
             received,
             end: None,
             began: None,
+            plain: PlainAttempt::Never,
         }
     }
 

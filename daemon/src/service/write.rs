@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use crdt::internal::PlainAttempt;
 use crdt::internal::{Action, IfExpiry, Lifetime, WriteOp};
 use hoarder::internal::{CallError, Committed, Handle, Outcome};
 use hoarder::limits::MAX_HOLDERS;
@@ -258,13 +259,14 @@ impl Write<'_> {
         mut batch: Batch,
         request: Option<RequestId>,
     ) -> (Option<RequestId>, Batch) {
+        let plain = request.map_or(PlainAttempt::This, |_| self.caller.plain_attempt());
         let request = request.or_else(|| {
             database
                 .needs_request_id(options)
                 .then(hoarder::new_request)
         });
         if let Some(request) = request {
-            batch = batch.request(self.caller.request_id(request));
+            batch = batch.attempt_of(self.caller.request_id(request), plain);
         }
         let batch = match self.durability {
             Some(Durability::Sync) => batch.durability(kvdb::Durability::Sync),

@@ -709,12 +709,6 @@ impl Controller {
                     self.advance_leases(now);
                 }
             }
-            Rpc::Copy
-                if received.report.is_none()
-                    && !cx.registry.claims(&database).contains_key(&from) =>
-            {
-                cx.without_copy.entry(database).or_default().insert(from);
-            }
             Rpc::Survey => self.recovery.report(cx, &self.databases, received, now),
             Rpc::Comparison(round) if database == cx.registry_id => {
                 cx.confirm_membership(from, Moment::ZERO);

@@ -47,8 +47,8 @@ pub const SUSPECT_AFTER: Duration = Duration::from_secs(3);
 pub const INDIRECT_AFTER: Duration = Duration::from_millis(4_500);
 /// Time without heartbeats or probe responses after which a member is dead; an eighth of it if its connection closed.
 pub const DEAD_AFTER: Duration = Duration::from_secs(6);
-/// A plain write that takes this long from its quorum check to its confirmation may have been sent to another member meanwhile.
-pub(crate) const SLOW_WRITE: Duration = Duration::from_secs(1);
+/// A member remembers at least this many requests whose plain attempt it has started and not seen confirmed.
+pub(crate) const REMEMBERED_ATTEMPTS: usize = 32_768;
 /// The clients of a member that was paused for this long may have failed over to another member.
 pub(crate) const CLIENT_FAILOVER: Duration = Duration::from_millis(1_250);
 /// A member that was paused for this long may have been forgotten meanwhile.

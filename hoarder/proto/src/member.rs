@@ -10,6 +10,7 @@ mod copies;
 mod handle_cache;
 mod interface;
 mod queue;
+mod retries;
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -361,8 +362,8 @@ impl<H: Clone> Member<H> {
         std::mem::take(&mut self.queue.actions)
     }
 
-    pub(crate) fn is_commit_checked(&self, database: &DatabaseId) -> bool {
-        self.copies.commits.is_checked(database)
+    pub(crate) fn commit_check(&self, database: &DatabaseId) -> crate::routing::Check {
+        self.copies.commits.check(database)
     }
 
     /// Takes back a drained list of actions, to reuse its allocation.

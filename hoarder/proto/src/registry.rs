@@ -103,8 +103,10 @@ pub(crate) const VOTERS_LEVEL: u64 = 5;
 pub(crate) const LINKS_LEVEL: u64 = 6;
 /// The level from which holders apply [`OrderVersion::V2`](crdt::internal::OrderVersion).
 pub(crate) const ORDER_LEVEL: u64 = 7;
+/// The level from which a request gets one plain attempt, and every other attempt is agreed.
+pub(crate) const RETRIES_LEVEL: u64 = 8;
 /// The level of this release's members.
-pub(crate) const CURRENT_LEVEL: u64 = ORDER_LEVEL;
+pub(crate) const CURRENT_LEVEL: u64 = RETRIES_LEVEL;
 
 /// [`REGISTRY_NAME`], parsed.
 #[must_use]

@@ -105,6 +105,8 @@ pub(crate) struct Check {
     pub(crate) began: Moment,
     /// The write may commit only if the check succeeds, so that the copy has every write that was confirmed before.
     pub(crate) is_required: bool,
+    /// The write is its request's only plain attempt, which the store may refuse.
+    pub(crate) is_only_attempt: bool,
 }
 
 /// What a call is waiting for. This state is authoritative: the queues of waiting calls elsewhere are only indexes, and an event advances a

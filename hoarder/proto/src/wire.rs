@@ -35,7 +35,6 @@ pub use fuzzing::read_any;
 pub use heartbeat::Heartbeat;
 pub use ops::{decode_ops, encode_ops};
 pub use payload::Refusal;
-pub(crate) use payload::is_repeated;
 pub use payload::{Get, decode_entry, decode_outcomes, encode_entry, encode_outcomes};
 pub(crate) use time::{ReportedTerms, Standing, TimeMessage, TimeReport};
 

@@ -3,7 +3,7 @@
 //! The caller's member encodes the write with [`submit_write`]. The holder decodes it with [`decode_commit`], commits it with
 //! [`COMMIT_DURABILITY`], starts a sync, and passes [`answer_commit`] of the result to its member.
 
-use crdt::internal::{Action, Origin, Write, WriteOp};
+use crdt::internal::{Action, Origin, PlainAttempt, Write, WriteOp};
 use crdt::{DatabaseId, DatabaseName, RequestId, VersionVector, WallTime, WriteRefusal};
 use kvdb_proto::{WriteError, Written};
 
@@ -78,6 +78,8 @@ pub fn submit_write(
         request,
         operation,
         prefers_agreement: deletes || (has_several_keys && mode.ordering != Ordering::Import),
+        // Nobody else knows an id that was drawn for this call.
+        plain: write.request.map_or(PlainAttempt::This, |_| write.plain),
         age: None,
         is_revocable: false,
     })
@@ -88,6 +90,7 @@ pub fn submit_write(
 pub struct CommitMode {
     origin: Origin,
     may_link: bool,
+    plain: PlainAttempt,
 }
 
 impl CommitMode {
@@ -97,13 +100,23 @@ impl CommitMode {
         database: &DatabaseId,
         began: Option<WallTime>,
     ) -> Self {
+        let check = member.commit_check(database);
         let origin = match began {
-            Some(began) if member.is_commit_checked(database) => Origin::Checked(began),
+            Some(began) if check.is_required => Origin::Checked(began),
             Some(began) => Origin::Attempt(began),
             None => Origin::Local,
         };
         let may_link = member.controller().may_link();
-        Self { origin, may_link }
+        let plain = if check.is_only_attempt {
+            PlainAttempt::This
+        } else {
+            PlainAttempt::Never
+        };
+        Self {
+            origin,
+            may_link,
+            plain,
+        }
     }
 }
 
@@ -117,6 +130,7 @@ pub fn decode_commit((_, request, payload): Commit, mode: CommitMode) -> Result<
         ops: decode_write(payload)?,
         origin: mode.origin,
         may_link: mode.may_link,
+        plain: mode.plain,
         ..Write::default()
     })
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use crdt::internal::PlainAttempt;
 use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
 use hoarder_proto::internal::{Ordering, Outcome};
 use kvdb::{
@@ -171,7 +172,7 @@ impl Database {
             if !self.handle()?.needs_request_id(&options) {
                 return self.send(batch, options, false).await;
             }
-            batch = batch.request(new_request());
+            batch = batch.attempt_of(new_request(), PlainAttempt::This);
         }
         match self.send(batch.clone(), options, false).await {
             Err(error) if error.kind() == ErrorKind::MaybeWritten => {

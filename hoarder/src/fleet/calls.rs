@@ -46,6 +46,7 @@ impl Fleet {
                 payload: get.encode(),
             },
             prefers_agreement: false,
+            plain: crdt::internal::PlainAttempt::Never,
             age: None,
             is_revocable: false,
         };

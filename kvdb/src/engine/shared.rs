@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use crdt::{Changes, DatabaseName, Dot, Meta, ReplicaId, VersionVector, WallTime};
+use crdt::{Changes, DatabaseName, Dot, Meta, ReplicaId, VersionVector};
 use kvdb_proto::engine::growth::{Growth, Pressure};
 use kvdb_proto::engine::history::{Ages, CheckSchedule, HistoryOptions, Peak};
 use kvdb_proto::error::ReadError;
@@ -30,10 +30,6 @@ pub(crate) struct ReplicaStats {
     pub ahead_blocks: u64,
     /// The writer of the latest of those blocks.
     pub ahead_writer: Option<ReplicaId>,
-    /// The number of turns in which late attempts of retried puts have changed values.
-    pub late_attempt_turns: u64,
-    /// The time of the last such turn.
-    pub last_late_attempt: Option<WallTime>,
 }
 
 /// One open database as readers see it: written by the engine after each commit, before the replies go out.

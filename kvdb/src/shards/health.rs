@@ -19,8 +19,6 @@ use crate::store::RocksStore;
 /// A flush creates up to this many files.
 const MIN_INODES: u64 = 16;
 const LOW_INODES: u64 = 1_000;
-/// How long [`Reason::LateAttempt`] stays raised.
-const LATE_ATTEMPT_SHOWN_MS: u64 = 3_600_000;
 
 /// The capacity and latency of a data directory's disk.
 #[derive(Debug, Clone)]
@@ -206,17 +204,6 @@ impl Shards {
                     let message = format!(
                         "database {name} has {} blocks with missing dependencies and {} that contradict merged blocks; see `kvdb quarantine {name}`",
                         stats.pending_blocks, stats.conflicts
-                    );
-                    (Subject::database(name), message)
-                });
-            }
-            if let (Some(last), Some(shard)) = (stats.last_late_attempt, self.of(&id))
-                && shard.engine.now().0.saturating_sub(last.0) < LATE_ATTEMPT_SHOWN_MS
-            {
-                sample.findings.add(Reason::LateAttempt, || {
-                    let message = format!(
-                        "in database {name}, a late attempt of a retried put may have replaced a newer write; \
-                         search this node's log for \"late attempt\", check those keys, and write the wrong ones again"
                     );
                     (Subject::database(name), message)
                 });

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use crdt::internal::{Action, Write};
+use crdt::internal::{Action, PlainAttempt, Write};
 use crdt::{RequestId, VersionVector, WallTime};
 use hoarder_proto::internal::{Ordering, Outcome, WriteMode, kind_of_write, submit_write};
 use hoarder_proto::limits::{ANSWER_GRACE, DEFAULT_DEADLINE, MAX_HOLDERS};
@@ -202,8 +202,13 @@ impl Node {
         };
         let request = write.request.unwrap_or_else(|| self.new_request());
         let now = self.world(|world| world.view().wall(self.id, world.now));
-        let call =
+        let mut call =
             submit_write(name, request, write, mode, now).map_err(|error| refused(error.into()))?;
+        call.plain = if is_retry {
+            PlainAttempt::Another
+        } else {
+            PlainAttempt::This
+        };
         let left = self.time_left(began);
         let reply = self.ask_member(|world, token| world.submit_call(self.id, token, call, left));
         let CallReply { code, answer } = reply.await.ok_or_else(unknown)?;

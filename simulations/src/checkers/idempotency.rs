@@ -49,7 +49,6 @@ impl Check for Idempotency {
         let block = merging.block;
         let before = merging.before;
         let requests = block.answers().iter().map(|answer| &answer.request);
-        let requests = requests.filter(|it| !model.is_settlement_id(it));
         let mut applied =
             requests.filter(|request| merging.local && !before.unsure.contains(request));
         let first = |request: &RequestId| {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use bytes::Bytes;
-use crdt::internal::{Manifest, Write, WriteOp, plain_batch_id, refusal_id, retried_id};
+use crdt::internal::{Manifest, Write, WriteOp, fence_id, refusal_id};
 use crdt::testing::Reference;
 use crdt::{
     Block, Change, DatabaseId, Dot, Expiry, Key, LocalOp, ReplicaId, RequestId, SnapshotWrite,
@@ -302,10 +302,8 @@ pub struct Model {
     exact_ops: ExactOps,
     /// The keys that edge replicas have written, which the histories of a fleet's calls do not show.
     edge_keys: FxHashSet<Key>,
-    /// The keys that a fleet's clients have written.
-    asked_keys: FxHashSet<Key>,
-    /// The ids under which settlements list those keys, and those that mark plain batches.
-    settlement_ids: FxHashSet<RequestId>,
+    /// The ids of the fences that the clients' requests may get.
+    fence_ids: FxHashSet<RequestId>,
     /// The protocol level of each member that has yet to be upgraded.
     pub(super) old_levels: BTreeMap<NodeId, u64>,
     pub(super) quorums: super::fleet::quorums::Quorums,
@@ -346,14 +344,7 @@ impl Model {
                 *request
             }
             Observation::Fleet(FleetObservation::Asked { asked, .. }) => {
-                for op in &asked.ops {
-                    if self.asked_keys.insert(op.key.clone()) {
-                        self.settlement_ids.insert(retried_id(&op.key));
-                    }
-                }
-                if asked.ops.len() > 1 {
-                    self.settlement_ids.insert(plain_batch_id(asked.request));
-                }
+                self.fence_ids.insert(fence_id(asked.request));
                 asked.request
             }
             _ => return,
@@ -370,9 +361,9 @@ impl Model {
             && asked.ops.iter().all(|op| !self.edge_keys.contains(&op.key))
     }
 
-    /// Whether an id names a key of a settlement or marks a plain batch. It is no request, so several blocks may list it.
-    pub(super) fn is_settlement_id(&self, id: &RequestId) -> bool {
-        self.settlement_ids.contains(id)
+    /// Whether an id is that of a retry's fence, which no client has sent.
+    pub(super) fn is_fence(&self, id: &RequestId) -> bool {
+        self.fence_ids.contains(id)
     }
 
     /// The ops of a request that keeps an expiry or depends on one. Empty for other requests.

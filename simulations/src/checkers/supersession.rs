@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crdt::internal::{Role, retried_id};
+use crdt::internal::Role;
 use crdt::limits::MAX_OP_SUPERSEDED;
 use crdt::{Block, Change, DatabaseId, Dot, Key, Op};
 
@@ -45,16 +45,6 @@ fn is_cleanup(op: &Op, before: &Copy, model: &Model, database: DatabaseId) -> bo
         && !op.superseded.is_empty()
         && values
             .all(|value| value.is_some_and(|block| is_removable(block) || has_other_dot(block)))
-}
-
-/// Whether an op is the delete of a settlement, which must remove nothing. An agreed one also needs a key without a value.
-fn is_settlement(op: &Op, at: &Merging<'_>) -> bool {
-    let mut answers = at.block.answers().iter();
-    let row = at.before.row(&op.key);
-    op.change == Change::Tombstone
-        && Role::of(at.block).0.is_agreed() == at.before.winner(&op.key, at.wall).is_none()
-        && row.iter().all(|it| !op.superseded.contains(it))
-        && answers.any(|it| it.request == retried_id(&op.key))
 }
 
 /// The siblings among the `seen` dots, and the unexpired ones with the bytes and the expiry of such a sibling.
@@ -104,9 +94,6 @@ impl Check for Supersession {
             let named: BTreeSet<Dot> = op.superseded.iter().copied().collect();
             let had: BTreeSet<Dot> = before.row(&op.key).into_iter().collect();
             if block.answers().is_empty() && is_cleanup(op, before, model, block.database()) {
-                continue;
-            }
-            if is_settlement(op, merging) {
                 continue;
             }
             let lost = |own: &&Dot| {

@@ -1,10 +1,9 @@
 //! Encodes the calls of clients as a real member does, and finds the call that a reply belongs to.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use bytes::Bytes;
-use crdt::internal::{Write, WriteOp};
+use crdt::internal::{PlainAttempt, Write, WriteOp};
 use crdt::{DatabaseName, RequestId, WallTime};
 use hoarder_proto::internal::{Ordering, Submission, WriteMode, forwarded_operation, submit_write};
 use hoarder_proto::wire::{Answer, Code, Get, Operation};
@@ -33,6 +32,24 @@ struct ForwardedCall {
     call: u64,
 }
 
+/// When a request's first attempt began, and at which member.
+#[derive(Debug, Clone, Copy)]
+struct FirstAttempt {
+    began: Time,
+    node: NodeId,
+}
+
+/// What repeats a write, and what it says about the earlier attempts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Repeater {
+    /// A client that names the member of its first attempt, and gives the age of a retry.
+    Client,
+    /// A client that names no member.
+    ReleasedClient,
+    /// A proxy, which repeats a client's first attempt unchanged.
+    Proxy,
+}
+
 /// The numbers of the calls, by what a message says about them.
 #[derive(Debug, Default)]
 pub(crate) struct Calls {
@@ -44,8 +61,7 @@ pub(crate) struct Calls {
     pub(super) ops: BTreeMap<u64, Vec<WriteOp>>,
     /// The reads that are gets. The others return all siblings at and below their key; see [`super::listing`].
     pub(super) gets: BTreeSet<u64>,
-    /// When the first attempt of each request began.
-    began: BTreeMap<RequestId, Time>,
+    first_attempts: BTreeMap<RequestId, FirstAttempt>,
     /// The calls that their members are to retry, by token, until the member takes them.
     pub(super) submissions: BTreeMap<u64, Submission>,
     /// What continues after each call of [`World::call_then`], by token.
@@ -95,10 +111,23 @@ impl Calls {
         }
     }
 
-    /// The age that a client sends with a retry; `None` for the first attempt.
-    pub(super) fn age(&mut self, request: RequestId, now: Time) -> Option<Duration> {
-        let began = *self.began.entry(request).or_insert(now);
-        (began < now).then(|| now.since(began).duration())
+    /// Sets what a call says about its request's earlier attempts.
+    pub(super) fn describe_attempt(
+        &mut self,
+        call: &mut Submission,
+        by: Repeater,
+        node: NodeId,
+        now: Time,
+    ) {
+        let attempt = FirstAttempt { began: now, node };
+        let first = *self.first_attempts.entry(call.request).or_insert(attempt);
+        call.age =
+            (first.began < now && by != Repeater::Proxy).then(|| now.since(first.began).duration());
+        call.plain = match by {
+            Repeater::ReleasedClient => PlainAttempt::Never,
+            _ if node == first.node => PlainAttempt::This,
+            _ => PlainAttempt::Another,
+        };
     }
 
     /// The call that a member replies to.
@@ -160,6 +189,7 @@ impl Calls {
                     payload,
                 },
                 prefers_agreement: false,
+                plain: PlainAttempt::Never,
                 age: None,
                 is_revocable: false,
             });

@@ -9,7 +9,7 @@ use hoarder_proto::controller::{RecordDone, RegistryError};
 use hoarder_proto::wire::{Answer, Code, Refusal, decode_entry};
 use hoarder_proto::{Durability, Input};
 
-use super::calls::CALLBACK_CLIENT;
+use super::calls::{CALLBACK_CLIENT, Repeater};
 use super::listing::{self, Version};
 use super::mix::MAX_TTL_MS;
 use super::{Directives, FleetEvent, FleetObservation, ProbeTarget, TokenOwner, request};
@@ -423,7 +423,9 @@ impl World {
         // The member retries the calls of clients. Probes and scripts make single attempts.
         if asked.client < self.fleet.clients.len() || asked.client == CALLBACK_CLIENT {
             if asked.read.is_none() {
-                submission.age = self.fleet.calls.age(asked.request, self.now);
+                let by = self.repeater(asked.client);
+                let calls = &mut self.fleet.calls;
+                calls.describe_attempt(&mut submission, by, node, self.now);
             }
             self.fleet.calls.submissions.insert(token, submission);
         }
@@ -439,9 +441,19 @@ impl World {
         true
     }
 
-    /// Retries at another member.
+    fn repeater(&self, client: usize) -> Repeater {
+        match client % 5 {
+            _ if client == CALLBACK_CLIENT => Repeater::Client,
+            3 if self.fleet.directives.expect.one_plain_attempt => Repeater::Proxy,
+            4 => Repeater::ReleasedClient,
+            _ => Repeater::Client,
+        }
+    }
+
+    /// Retries at another member. A proxy first tries the same one again.
     pub(crate) fn fleet_timeout(&mut self, id: usize, number: u64) {
         let members = self.fleet.members.len();
+        let is_proxy = self.repeater(id) == Repeater::Proxy;
         let Some(client) = self.fleet.clients.get_mut(id) else {
             return;
         };
@@ -457,7 +469,9 @@ impl World {
             self.count("fleet_gave_up");
             return self.fleet_client(id);
         }
-        client.move_on(members);
+        if !is_proxy || attempt.tries > 1 {
+            client.move_on(members);
+        }
         self.count("fleet_retries");
         self.ask_fleet(id);
     }

@@ -35,6 +35,7 @@
 //! expect no-copy          # no member claims a database after the clients have started
 //! expect stable           # no member changes its view or its readiness after the clients have started
 //! expect one-winner       # no two if-absent puts of a key are confirmed, even in different views
+//! expect one-plain-attempt  # no request gets two, although a proxy repeats the calls of every fifth client
 //! expect time             # at most one clock is wrong, and no node reads, writes or deletes by it
 //! 40  hang h0 5           # its fsyncs hang for 5 s
 //! 40  require h0 1        # sets the write quorum of the first database
@@ -109,6 +110,7 @@ pub(crate) struct Expectations {
     pub(crate) no_copy: bool,
     pub(crate) stable: bool,
     pub(crate) one_winner: bool,
+    pub(crate) one_plain_attempt: bool,
     pub(crate) time: bool,
 }
 
@@ -260,6 +262,7 @@ impl Directives {
                 self.readers = true;
             }
             ["expect", "no-copy"] => self.expect.no_copy = true,
+            ["expect", "one-plain-attempt"] => self.expect.one_plain_attempt = true,
             ["expect", "one-winner"] => self.expect.one_winner = true,
             ["expect", "stable"] => self.expect.stable = true,
             [at, "require", node, quorum] => {

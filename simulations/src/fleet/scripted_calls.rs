@@ -1,4 +1,4 @@
-//! The `call` lines of a script. Their member retries and settles them, as it does the calls of clients.
+//! The `call` lines of a script. Their member retries them, as it does the calls of clients.
 //!
 //! ```text
 //! 40  call 1 put /k x       # another line with this key and value is a retry of the same request

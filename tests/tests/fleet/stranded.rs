@@ -7,7 +7,7 @@ use harness::http::Response;
 use harness::{Links, Node, http, key_path, wait_for, wait_ok};
 use serde_json::json;
 
-use super::{DemoFleet, STABLE};
+use super::DemoFleet;
 
 const REQUEST: &str = "request=00000000000000000000000000000001";
 const BATCH: &str = "/v1/databases/demo/batch";
@@ -28,14 +28,31 @@ fn has_large_value(node: &Node, key: &str) -> bool {
     read.is_some_and(|response| response.text().len() == LARGE)
 }
 
-/// Puts a large value at `/k` through a holder, and isolates it while the block is on its way. `None` if the block got through.
-fn strand(fleet: &DemoFleet, links: &Links, at: usize, query: &str) -> Option<()> {
-    let query = format!("{query}&deadline_ms=4000");
-    let response = strand_during(fleet, links, at, &query, || ())?;
-    (response.code() == "unconfirmed").then_some(())
+/// The id by which a client names this member for its first attempts.
+fn process_of(node: &Node) -> String {
+    let response = wait_ok("a put", || node.put("/ready", "", ""));
+    response.header("kvdb-process").unwrap().to_owned()
 }
 
-/// As [`strand`], but runs `meanwhile` before it waits for the put's response.
+/// One attempt of a put of a large value at `/k`, by a client that has named `process`.
+fn attempt(node: &Node, process: &str, query: &str) -> Option<Response> {
+    let path = format!("{}?{REQUEST}{query}", key_path("/k"));
+    let headers = [("kvdb-process", process)];
+    http::request(&node.url(), "PUT", &path, &headers, &vec![b'x'; LARGE])
+}
+
+/// Starts a fleet in which a first attempt has reached only member `at`, which is isolated.
+fn with_stranded_attempt(at: usize, query: &str) -> (DemoFleet, Links) {
+    wait_for("a stranded attempt", || {
+        let (fleet, links) = three_members();
+        let query = format!("{query}&deadline_ms=4000");
+        let response = strand_during(&fleet, &links, at, &query, || ())?;
+        (response.code() == "unconfirmed").then_some((fleet, links))
+    })
+}
+
+/// Isolates a holder while the block of a first attempt is on its way, runs `meanwhile`, and returns that attempt's response. `None` if
+/// the attempt was not committed.
 fn strand_during(
     fleet: &DemoFleet,
     links: &Links,
@@ -43,11 +60,12 @@ fn strand_during(
     query: &str,
     meanwhile: impl FnOnce(),
 ) -> Option<Response> {
+    let process = process_of(&fleet[at]);
     for other in fleet.members() {
         links.delay(at, other, Duration::from_millis(300));
     }
     thread::scope(|scope| {
-        let put = scope.spawn(|| fleet[at].put("/k", "x".repeat(LARGE), &format!("?{query}")));
+        let put = scope.spawn(|| attempt(&fleet[at], &process, query));
         let is_committed = wait_for("the commit", || {
             let is_committed = has_large_value(&fleet[at], "/k");
             (is_committed || put.is_finished()).then_some(is_committed)
@@ -91,35 +109,8 @@ fn assert_ends_with(fleet: &DemoFleet, links: &Links, value: Option<&str>) {
     }
 }
 
-/// Strands two attempts of a put around `between`, and lets the first replicate. Member 0 stays cut off with the second.
-fn two_attempts(between: impl Fn(&Node)) -> (DemoFleet, Links) {
-    two_attempts_with(REQUEST, between)
-}
-
-fn two_attempts_with(query: &str, between: impl Fn(&Node)) -> (DemoFleet, Links) {
-    let (fleet, links) = wait_for("two stranded attempts", || {
-        let (fleet, links) = three_members();
-        strand(&fleet, &links, 1, query)?;
-        between(&fleet[2]);
-        strand(&fleet, &links, 0, query)?;
-        Some((fleet, links))
-    });
-    links.restore(1, 2);
-    (fleet, links)
-}
-
-fn confirm_retry(node: &Node) {
-    node.confirm("/k", "x".repeat(LARGE), &format!("?{REQUEST}"));
-}
-
-/// Waits until the holders have settled the retry without confirming it.
-fn wait_unconfirmed_retry(node: &Node) {
-    wait_for("an unconfirmed retry", || {
-        let query = format!("?{REQUEST}&deadline_ms=3000");
-        let response = node.put("/k", "x".repeat(LARGE), &query).unwrap();
-        assert_ne!(response.status, 200);
-        response.code() == "unconfirmed" && response.text().contains("another attempt")
-    });
+fn confirm_retry(node: &Node, query: &str) {
+    wait_ok("the retry", || attempt(node, "none", query));
 }
 
 fn put_and_delete(node: &Node) {
@@ -129,13 +120,42 @@ fn put_and_delete(node: &Node) {
 
 #[test]
 #[ignore = "slow"]
-fn stranded_attempt_of_a_confirmed_put_leaves_the_key_absent() {
-    let (fleet, links) = two_attempts(put_and_delete);
-    confirm_retry(&fleet[2]);
-    assert_eq!(confirmed_read(&fleet[2], "/k").status, 404);
-    assert_ends_with(&fleet, &links, None);
-    for node in &fleet.nodes {
-        assert!(!node.log().contains("late attempt"));
+fn stranded_attempt_of_a_retried_put_undoes_no_later_update() {
+    let (fleet, links) = with_stranded_attempt(0, "");
+    fleet[2].confirm("/k", "y", "");
+    confirm_retry(&fleet[2], "");
+    assert!(has_large_value(&fleet[2], "/k"));
+    for value in ["1", "2", "3"] {
+        swap(&fleet[2], value);
+    }
+    confirm_retry(&fleet[2], "");
+    for node in &fleet.nodes[1..] {
+        let compact = || node.client(&["compact", "--max-bytes", "0"]);
+        wait_for("a compaction", || compact().status.success());
+    }
+    assert_ends_with(&fleet, &links, Some("3"));
+}
+
+#[test]
+#[ignore = "slow"]
+fn retry_of_an_overwritten_put_with_a_ttl_succeeds_whichever_member_is_dead() {
+    let (mut fleet, _links) = three_members();
+    for dead in 0..3 {
+        let key = format!("/{dead}");
+        let path = format!("{}?request={dead:032}&ttl_ms=600000", key_path(&key));
+        let process = process_of(&fleet[0]);
+        let send = |node: &Node| {
+            let headers = [("kvdb-process", process.as_str())];
+            http::request(&node.url(), "PUT", &path, &headers, b"x")
+        };
+        wait_ok("the first attempt", || send(&fleet[0]));
+        fleet[dead].kill();
+        let node = &fleet[(dead + 1) % 3];
+        node.confirm(&key, "y", "?ttl_ms=600000");
+        wait_ok("the retry", || send(node));
+        assert_eq!(confirmed_read(node, &key).text(), "y");
+        fleet[dead].spawn();
+        fleet.wait_settled(3);
     }
 }
 
@@ -157,7 +177,7 @@ fn retry_around_a_restore(fleet: &mut DemoFleet, links: &Links, then: impl FnOnc
     for node in fleet.nodes.iter().chain(&fleet.nodes) {
         node.confirm("/exchanged", "", "?durability=require(3)");
     }
-    confirm_retry(&fleet[2]);
+    confirm_retry(&fleet[2], "");
     then(&fleet[2]);
     fleet[0].kill();
     move_all(&live, &newer);
@@ -167,66 +187,17 @@ fn retry_around_a_restore(fleet: &mut DemoFleet, links: &Links, then: impl FnOnc
 
 #[test]
 #[ignore = "slow"]
-fn attempt_in_a_restored_backup_undoes_no_later_update() {
-    let (mut fleet, links) = two_attempts(put_and_delete);
-    retry_around_a_restore(&mut fleet, &links, |node| swap(node, "z"));
+fn attempt_in_a_restored_backup_undoes_no_later_put() {
+    let (mut fleet, links) = with_stranded_attempt(0, "");
+    retry_around_a_restore(&mut fleet, &links, |node| drop(node.confirm("/k", "z", "")));
     assert_ends_with(&fleet, &links, Some("z"));
 }
 
 #[test]
 #[ignore = "slow"]
-fn attempt_in_a_restored_backup_that_replaces_a_value_is_reported() {
-    let (mut fleet, links) = two_attempts(|node| drop(node.confirm("/k", "y", "")));
-    retry_around_a_restore(&mut fleet, &links, |_| ());
-    fleet[2].wait_condition("late_attempt");
-    fleet[2].wait_log(r#"database=demo key="/k""#);
-}
-
-#[test]
-#[ignore = "slow"]
-fn retry_is_not_confirmed_while_a_stranded_attempt_can_replace_the_value() {
-    let (fleet, links) = two_attempts(|node| drop(node.confirm("/k", "y", "")));
-    wait_unconfirmed_retry(&fleet[2]);
-    links.heal();
-    confirm_retry(&fleet[2]);
-    let value = confirmed_read(&fleet[2], "/k").text();
-    assert_ends_with(&fleet, &links, Some(&value[..value.len().min(10)]));
-}
-
-#[test]
-#[ignore = "slow"]
-fn stranded_attempt_of_a_retried_put_undoes_no_later_update() {
-    for is_deleted in [true, false] {
-        let (fleet, links) = two_attempts(|node| {
-            if is_deleted {
-                put_and_delete(node);
-            } else {
-                node.confirm("/k", "y", "");
-            }
-        });
-        if is_deleted {
-            confirm_retry(&fleet[2]);
-        } else {
-            wait_unconfirmed_retry(&fleet[2]);
-        }
-        for value in ["1", "2", "3"] {
-            swap(&fleet[2], value);
-        }
-        confirm_retry(&fleet[2]);
-        for node in &fleet.nodes[1..] {
-            let compact = || node.client(&["compact", "--max-bytes", "0"]);
-            wait_for("a compaction", || compact().status.success());
-        }
-        assert_ends_with(&fleet, &links, Some("3"));
-    }
-}
-
-#[test]
-#[ignore = "slow"]
-fn stranded_attempt_of_a_confirmed_put_does_not_extend_its_ttl() {
-    let query = format!("{REQUEST}&ttl_ms=600000");
-    let (fleet, links) = two_attempts_with(&query, |_| ());
-    fleet[2].confirm("/k", "x".repeat(LARGE), &format!("?{query}"));
+fn stranded_attempt_does_not_change_the_expiry_of_a_confirmed_put() {
+    let (fleet, links) = with_stranded_attempt(0, "&ttl_ms=600000");
+    confirm_retry(&fleet[2], "&ttl_ms=600000");
     let expiry = |node: &Node| {
         let read = confirmed_read(node, "/k");
         read.header("kvdb-expires-ms").unwrap().to_owned()
@@ -240,39 +211,23 @@ fn stranded_attempt_of_a_confirmed_put_does_not_extend_its_ttl() {
 
 #[test]
 #[ignore = "slow"]
-fn retry_waits_for_a_member_without_a_claim_to_report_that_it_has_no_copy() {
-    let mut fleet = DemoFleet::new(4, STABLE);
-    let links = Links::install(&mut fleet);
-    fleet.spawn_all();
-    let holders = fleet.wait_settled(3);
-    let other = fleet.members().find(|it| !holders.contains(it)).unwrap();
-    let node = &fleet[holders[0]];
-    let query = format!("?{REQUEST}&durability=require(3)");
-    node.confirm("/k", "x".repeat(LARGE), &query);
-    node.confirm("/k", "y", "?ttl_ms=600000&durability=require(3)");
-    links.isolate(other);
-    wait_unconfirmed_retry(node);
-    links.heal();
-    confirm_retry(node);
-    assert_eq!(confirmed_read(node, "/k").text(), "y");
-}
-
-#[test]
-#[ignore = "slow"]
-fn put_that_its_first_attempt_confirms_late_undoes_no_later_update() {
+fn hedged_put_that_its_first_attempt_confirms_undoes_no_later_update() {
     let (fleet, links) = wait_for("a late confirmation", || {
         let (fleet, links) = three_members();
-        let query = format!("{REQUEST}&deadline_ms=25000");
-        let mut second = None;
-        let first = strand_during(&fleet, &links, 1, &query, || {
+        let first = strand_during(&fleet, &links, 1, "&deadline_ms=25000", || {
             put_and_delete(&fleet[2]);
-            second = strand(&fleet, &links, 0, REQUEST);
+            links.delay(0, 2, Duration::from_millis(300));
+            // The deadline ends the second attempt within its agreement.
+            attempt(&fleet[0], "none", "&deadline_ms=1000");
+            links.isolate(0);
             links.restore(1, 2);
         });
-        first?.ok().and(second).map(|()| (fleet, links))
+        first?.ok().map(|_| (fleet, links))
     });
-    swap(&fleet[2], "z");
-    assert_ends_with(&fleet, &links, Some("z"));
+    for value in ["1", "2", "3"] {
+        swap(&fleet[2], value);
+    }
+    assert_ends_with(&fleet, &links, Some("3"));
 }
 
 #[test]
@@ -293,10 +248,7 @@ fn agreed_writes_and_retries_succeed_when_a_round_trip_outlasts_the_registry_lea
 #[test]
 #[ignore = "slow"]
 fn failed_put_that_has_expired_deletes_no_later_value() {
-    let (fleet, links) = wait_for("a stranded put", || {
-        let (fleet, links) = three_members();
-        strand(&fleet, &links, 0, "ttl_ms=3000").map(|()| (fleet, links))
-    });
+    let (fleet, links) = with_stranded_attempt(0, "&ttl_ms=3000");
     wait_for("its expiry", || !has_large_value(&fleet[0], "/k"));
     swap(&fleet[1], "permanent");
     assert_ends_with(&fleet, &links, Some("permanent"));
@@ -354,21 +306,6 @@ fn batch_of_the_largest_size_passes_agreement() {
         fleet[0].request("POST", BATCH, ops.to_string())
     });
     assert_eq!(confirmed_read(&fleet[1], "/3").text().len(), 1_040_000);
-}
-
-#[test]
-#[ignore = "slow"]
-fn retry_does_not_wait_for_a_holder_that_was_dead_before_its_first_attempt() {
-    let (mut fleet, _links) = three_members();
-    fleet[0].kill();
-    for node in &fleet.nodes[1..] {
-        node.wait_condition("under_replicated");
-    }
-    let query = format!("?{REQUEST}&ttl_ms=600000");
-    fleet[1].confirm("/k", "x", &query);
-    fleet[2].confirm("/k", "y", "?ttl_ms=600000");
-    fleet[1].confirm("/k", "x", &query);
-    assert_eq!(confirmed_read(&fleet[2], "/k").text(), "y");
 }
 
 #[test]

@@ -11,7 +11,7 @@ use crate::fleet::duplicates::drop_reused_ids;
 use crate::fleet::precedence::AppliedOp;
 use crate::fleet::role::Role;
 use crate::interface::effect::Effect;
-use crate::interface::records::{Rank, Twin};
+use crate::interface::records::Rank;
 use crate::interface::source::Source;
 use crate::interface::step::Turn;
 use crate::interface::store::{View, VvEntry};
@@ -245,7 +245,6 @@ impl<V: View> Merger<'_, V> {
             self.view,
             self.turn,
         )?;
-        self.observe_late(block, &twins)?;
         let replaced = self.apply(block, !twins.is_empty())?;
         self.replica.meta.revision +=
             1 + u64::from(active(Mutation::LogSkips) && self.replica.meta.revision == 20);
@@ -275,19 +274,6 @@ impl<V: View> Merger<'_, V> {
         self.replica
             .duplicates
             .merged(block, &twins, &replaced, self.view, self.turn)
-    }
-
-    /// Lets a holder note the puts of which it has another attempt.
-    fn observe_late(&mut self, block: &Block, twins: &[Twin<'_>]) -> Result<(), V::Error> {
-        let replica = &mut *self.replica;
-        for twin in twins {
-            let writer = replica.vv.get(&twin.record.dot.replica);
-            let is_own = writer.is_some_and(|it| it.author.public_key == replica.public_key);
-            if replica.removes_all_duplicates {
-                (replica.late).observe(block, twin, is_own, replica.now, self.view, self.turn)?;
-            }
-        }
-        Ok(())
     }
 
     /// Applies a block's ops to the rows and the digest. With `has_twins`, returns the values that each op has replaced.

@@ -8,15 +8,17 @@ use crate::data::dot::Dot;
 use crate::data::key::Key;
 use crate::data::limits::{MAX_CLOCK_DRIFT_MS, MAX_OP_SUPERSEDED};
 use crate::data::row::Row;
+use crate::fleet::plain_attempt::needs_agreement;
 use crate::fleet::precedence::last_put;
 use crate::fleet::role::Role;
-use crate::fleet::settlement::{RetriedWrite, Settlement, plain_batch_id};
 use crate::interface::effect::{Effect, OpOutcome, WriteOutcome, WriteRefusal};
 use crate::interface::input::Token;
 use crate::interface::records::refusal_id;
 use crate::interface::step::Turn;
 use crate::interface::store::View;
-use crate::interface::write::{Action, OrderVersion, Origin, QueuedWrite, Write, WriteOp};
+use crate::interface::write::{
+    Action, OrderVersion, Origin, PlainAttempt, QueuedWrite, Write, WriteOp,
+};
 use crate::merge::group_commit::{Gathered, GroupCommit, Judged};
 use crate::merge::inheritance::updates_id;
 use crate::merge::replacement::seen_all;
@@ -87,22 +89,16 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
                 if group.answers(&request) {
                     self.seal(&mut group)?;
                 }
-                if let Some(mut effect) = self.answered(token, &write, request)? {
-                    if let Effect::Written { outcome, .. } = &effect
-                        && let Some(dot) = outcome.dot
-                        && !self.settle(&write, request, dot, &mut group)?
-                    {
-                        let record = self.turn.request(self.view, &request)?;
-                        let stamped = record.map_or(0, |it| it.stamp.unix_ms());
-                        let age_ms = self.env.now.0.saturating_sub(stamped);
-                        let refusal = WriteRefusal::Unsettled { dot, age_ms };
-                        effect = Effect::Refused { token, refusal };
-                    }
+                if let Some(effect) = self.answered(token, &write, request)? {
                     self.turn.effect(effect);
                     continue;
                 }
-                if matches!(write.origin, Origin::Checked(_)) && write.ops.len() > 1 {
-                    write.marker = Some(plain_batch_id(request));
+                if let (Origin::Checked(began), PlainAttempt::This) = (write.origin, write.plain)
+                    && needs_agreement(&write, request, began, self.view, self.turn)?
+                {
+                    let refusal = WriteRefusal::NeedsAgreement;
+                    self.turn.effect(Effect::Refused { token, refusal });
+                    continue;
                 }
             }
             // Only in a fleet can a delayed attempt arrive after its retry was refused, so only
@@ -218,39 +214,6 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
             token,
             refusal: arriving,
         }))
-    }
-
-    /// Seals the [settlement](crate::fleet::settlement) of proposed puts whose recorded attempt is `attempt`, and returns whether the retry may
-    /// be confirmed. Other writes need no settlement.
-    fn settle(
-        &mut self,
-        write: &Write,
-        request: RequestId,
-        attempt: Dot,
-        group: &mut GroupCommit,
-    ) -> Result<bool, V::Error> {
-        let (Origin::Proposal(began), OrderVersion::V2, true) =
-            (write.origin, write.order, write.only_overwrites())
-        else {
-            return Ok(true);
-        };
-        self.seal(group)?;
-        let retried = RetriedWrite {
-            write,
-            request,
-            attempt,
-        };
-        let settlement = Settlement::of(retried, self.env.now, self.view, self.turn)?;
-        for block in settlement.blocks {
-            for op in block.ops {
-                group.add_op(op, block.role);
-            }
-            for id in block.records {
-                group.record(id, began);
-            }
-            self.seal(group)?;
-        }
-        Ok(!settlement.is_exposed)
     }
 
     /// Whether a key of the write has a quorum put that is too far in the future for any new stamp to exceed it. The holders would
@@ -445,7 +408,6 @@ impl<'a, 'e, V: View> Sealer<'a, 'e, V> {
             .precedence
             .find_overwritten(self.view, self.turn)?;
         self.remove_found()?;
-        (self.replica.late).judge(self.env.now, self.view, self.turn)?;
         self.reconcile()
     }
 

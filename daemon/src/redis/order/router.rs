@@ -141,7 +141,10 @@ impl Router {
             .flat_map(Command::keys)
             .chain(job.watched.keys());
         let database = &self.service.route(client.database, keys)?;
-        let caller = &client.caller.clone().for_change(Instant::now(), None, None);
+        let caller = &client
+            .caller
+            .clone()
+            .for_change(Instant::now(), None, None, None);
         let client = Transaction { caller, database };
         client.check_token().await?;
         if let Some(link) = self.decider(database).await.and_then(|it| self.link(it)) {

@@ -32,7 +32,7 @@ pub enum UnconfirmedReason {
         "this node is the only writer, and read-only subscribers confirm nothing; the write stays on this node, and `kvdb share` admits another writer"
     )]
     OnlyWriter,
-    /// The write was retried or slow, and an absent member may have another attempt that would replace the key's value.
+    /// An absent member may have another attempt that would replace the key's value. Only a member of release 0.7.0 reports this.
     #[error(
         "an absent member may have another attempt of this request, which could still replace the key's value; a retry succeeds once that member is back or forgotten (see `kvdb members`), or the key has been put or deleted again"
     )]

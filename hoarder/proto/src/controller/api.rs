@@ -308,6 +308,15 @@ impl Controller {
         self.cx.debts.inherit(database, last);
     }
 
+    /// See [`calls::is_only_attempt`].
+    pub(crate) fn is_only_attempt(
+        &self,
+        database: &DatabaseId,
+        operation: &crate::wire::Operation,
+    ) -> bool {
+        calls::is_only_attempt(self.view(), database, operation)
+    }
+
     /// See [`calls::require_agreement`].
     pub(crate) fn require_agreement(
         &self,

@@ -183,7 +183,6 @@ impl Liveness {
         };
         let changed = topology != cx.topology;
         if changed {
-            cx.without_copy.clear();
             log_changes(cx, &topology, now);
             cx.topology = topology;
             cx.epoch = cx.membership.epoch();

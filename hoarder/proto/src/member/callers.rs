@@ -4,15 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use crdt::internal::OrderVersion;
+use crdt::internal::PlainAttempt;
 use crdt::{DatabaseId, DatabaseName, RequestId};
 
 use super::queue::Step;
+use super::retries::{Round, Started, agreed, fence_of, needs_agreement};
 use super::{Action, Member};
-use crate::barrier::UnconfirmedReason;
 use crate::limits::{RETRY_DELAY, WAY_BACK};
 use crate::routing::{CallSpan, log_failover};
-use crate::wire::{Answer, Code, Operation, is_repeated};
+use crate::wire::{Answer, Code, Operation};
 use crate::{Durability, Input, Moment};
 
 /// The first delay of a write that waits for a registry lease.
@@ -57,6 +57,8 @@ pub struct Submission {
     pub operation: Operation,
     /// Whether the write goes through agreement even without a condition, provided that it needs a quorum.
     pub prefers_agreement: bool,
+    /// The attempt of the request that may be committed without agreement.
+    pub plain: PlainAttempt,
     /// Set if the call repeats or continues a write that began this long ago. It then must not reach a database that has been re-created
     /// since.
     pub age: Option<Duration>,
@@ -83,6 +85,8 @@ struct Caller {
     /// No attempt begins this close to the deadline.
     reserve: Duration,
     waiting: Waiting,
+    /// The round of the latest attempt, if the write may have only one plain attempt.
+    round: Option<Round>,
     earlier: Attempts,
     has_synced: bool,
     was_futile: bool,
@@ -128,6 +132,7 @@ pub(super) struct CallerState {
     calls: BTreeMap<u64, Caller>,
     times: BTreeMap<u64, TimeWait>,
     timers: BTreeSet<CallerTimer>,
+    started: Started,
 }
 
 /// A member's local callers. Each gets one [`Action::Reply`] with its token, which no other request in progress may have.
@@ -148,6 +153,7 @@ impl<H: Clone> Callers<'_, H> {
             deadline: now + timeout,
             reserve: RETRY_DELAY + way_back,
             waiting: Waiting::Retry(Code::NotReady),
+            round: None,
             earlier: Attempts::default(),
             has_synced: false,
             was_futile: false,
@@ -241,11 +247,20 @@ impl<H: Clone> Callers<'_, H> {
             let controller = &self.0.controller;
             controller.require_agreement(&database, &mut caller.call.operation);
         }
+        let controller = &self.0.controller;
+        if caller.round.is_none() && controller.is_only_attempt(&database, &caller.call.operation) {
+            caller.round = Some(self.0.callers.started.first_round(&caller.call));
+        }
+        let (request, operation) = match caller.round {
+            None | Some(Round::Plain) => (caller.call.request, caller.call.operation.clone()),
+            Some(Round::Fence) => fence_of(&caller.call),
+            Some(Round::Agreed) => (caller.call.request, agreed(&caller.call.operation)),
+        };
         self.0.queue.input(Input::Call {
             token,
-            request: caller.call.request,
+            request,
             database,
-            operation: caller.call.operation.clone(),
+            operation,
             patience: caller.deadline.saturating_sub(now),
         });
         self.0.callers.calls.insert(token, caller);
@@ -297,21 +312,35 @@ impl<H: Clone> Callers<'_, H> {
         &mut self,
         token: u64,
         mut caller: Caller,
-        code: Code,
-        answer: Answer,
+        mut code: Code,
+        mut answer: Answer,
         now: Moment,
     ) {
-        if code == Code::Done && self.needs_settlement(&mut caller, &answer) {
-            return self.attempt(token, caller, now);
+        let round = caller.round;
+        match (round, code) {
+            (Some(Round::Fence), Code::Done) => {
+                caller.round = Some(Round::Agreed);
+                return self.attempt(token, caller, now);
+            }
+            // The fence writes nothing, whatever has become of it.
+            (Some(Round::Fence), Code::Unconfirmed | Code::Broken) => {
+                code = Code::NotReady;
+                answer = self.empty();
+            }
+            (Some(_), Code::Done) => self.0.callers.started.remove(&caller.call.request),
+            _ if needs_agreement(code, &answer) => {
+                caller.round = Some(Round::Fence);
+                return self.attempt(token, caller, now);
+            }
+            (Some(Round::Plain), _) => caller.round = Some(Round::Fence),
+            _ => {}
         }
         let left = caller.deadline.saturating_sub(now);
         let Submission {
             name, operation, ..
         } = &caller.call;
-        // Repeat a put that is not settled yet. If it cannot be, the absent member may still return, or the key may be written again.
-        let may_settle = answer.reason == Some(UnconfirmedReason::OtherAttempt);
         if let (Operation::Write { .. }, Waiting::Attempt(database)) = (operation, caller.waiting)
-            && (code == Code::Broken || may_settle)
+            && code == Code::Broken
         {
             caller.earlier.in_doubt = database;
             // The attempt's own span has ended with it.
@@ -328,12 +357,12 @@ impl<H: Clone> Callers<'_, H> {
             // names it.
             let is_futile = code.is_retried() && self.0.controller.is_futile(name, operation, now);
             let gives_up = std::mem::replace(&mut caller.was_futile, is_futile) && is_futile;
-            let may_succeed = code == Code::Behind || code.is_retried() || may_settle;
+            let may_succeed = code == Code::Behind || code.is_retried();
             if !may_succeed || gives_up || left <= caller.reserve {
                 return self.end(token, &caller, code, answer);
             }
             caller.waiting = Waiting::Retry(code);
-            let delay = if is_futile {
+            let delay = if is_futile || round == Some(Round::Plain) {
                 Duration::ZERO
             } else {
                 RETRY_DELAY
@@ -342,28 +371,6 @@ impl<H: Clone> Callers<'_, H> {
             self.0.callers.timers.insert(CallerTimer { at, token });
         }
         self.0.callers.calls.insert(token, caller);
-    }
-
-    /// Turns a plain write that has found an earlier attempt of its request into a call for agreement, and returns whether it did. A third
-    /// attempt may be stranded at another holder, or be in a backup, so the holders must settle the request before the caller sees success.
-    fn needs_settlement(&self, caller: &mut Caller, answer: &Answer) -> bool {
-        let controller = &self.0.controller;
-        let operation = &mut caller.call.operation;
-        let is_plain =
-            |it: &Operation| matches!(it, Operation::Write { conditional, .. } if !conditional);
-        let Waiting::Attempt(Some(database)) = caller.waiting else {
-            return false;
-        };
-        if !is_plain(operation)
-            || !is_repeated(&answer.payload)
-            || controller.order_version() == OrderVersion::V1
-            || answer.dot.is_none()
-        {
-            return false;
-        }
-        controller.require_agreement(&database, operation);
-        caller.earlier.in_doubt = Some(database);
-        !is_plain(operation)
     }
 
     fn end(&mut self, token: u64, caller: &Caller, code: Code, answer: Answer) {

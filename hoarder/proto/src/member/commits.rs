@@ -39,7 +39,8 @@ struct QueuedCommit {
 struct Running {
     /// The number of writes that the next group would wait for.
     writes: usize,
-    is_checked: bool,
+    /// The check of its first write. The others differ only in their times.
+    check: Check,
 }
 
 /// The latest block of a database, until it is on enough disks.
@@ -78,12 +79,14 @@ impl Commits {
             if !self.running.contains_key(database)
                 && let Some(first) = waiting.iter().find(may_begin)
             {
-                let is_required = first.check.is_required;
+                let first = first.check;
                 let mut bytes = 0;
                 let mut began = Moment::ZERO;
                 let fits = |QueuedCommit { commit, check }: &mut QueuedCommit| {
                     let (_, _, ops) = commit;
-                    let fits = bytes < MAX_GROUP_BYTES && check.is_required == is_required;
+                    let fits = bytes < MAX_GROUP_BYTES
+                        && check.is_required == first.is_required
+                        && check.is_only_attempt == first.is_only_attempt;
                     if fits {
                         bytes += ops.len();
                         began = began.max(check.began);
@@ -92,11 +95,11 @@ impl Commits {
                 };
                 let group = waiting.extract_if(.., fits).take(MAX_GROUP_WRITES);
                 let group: Vec<_> = group.map(|it| it.commit).collect();
-                let is_awaited = is_required && waiting.is_empty();
+                let is_awaited = first.is_required && waiting.is_empty();
                 let writes = if is_awaited { earlier + group.len() } else { 0 };
                 let running = Running {
                     writes,
-                    is_checked: is_required,
+                    check: first,
                 };
                 self.running.insert(*database, running);
                 self.unconfirmed.remove(database);
@@ -107,9 +110,11 @@ impl Commits {
         groups
     }
 
-    /// Whether the writes of the commit in progress have passed a quorum check.
-    pub(super) fn is_checked(&self, database: &DatabaseId) -> bool {
-        self.running.get(database).is_some_and(|it| it.is_checked)
+    /// The quorum check of the commit in progress.
+    pub(super) fn check(&self, database: &DatabaseId) -> Check {
+        self.running
+            .get(database)
+            .map_or_else(Check::default, |it| it.check)
     }
 
     pub(super) fn is_filling(&self) -> bool {
@@ -173,12 +178,16 @@ mod tests {
             commits.add(
                 database,
                 (call, RequestId([0; 16]), Bytes::new()),
-                Check { began, is_required },
+                Check {
+                    began,
+                    is_required,
+                    ..Check::default()
+                },
             );
         }
         for expected in [(2, 2, true), (1, 3, false)] {
             let (_, group, began) = commits.begin(Moment::ZERO, |_, _| true).remove(0);
-            let is_checked = commits.is_checked(&database);
+            let is_checked = commits.check(&database).is_required;
             assert_eq!((group.len(), began.as_secs(), is_checked), expected);
             commits.done(database, None, Moment::ZERO);
         }
@@ -192,6 +201,7 @@ mod tests {
             let check = Check {
                 began: now,
                 is_required,
+                ..Check::default()
             };
             commits.add(database, (0, RequestId([0; 16]), Bytes::new()), check);
         }

@@ -195,7 +195,7 @@ impl<H: Clone> Copies<'_, H> {
             Work::Commit(commit) => {
                 let unchecked = Check {
                     began: self.now,
-                    is_required: false,
+                    ..Check::default()
                 };
                 let check = self.controller.check_of(commit.0).unwrap_or(unchecked);
                 self.state.commits.add(database, commit, check);

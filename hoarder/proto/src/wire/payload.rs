@@ -99,6 +99,7 @@ messages! { Refusal:
     9 (Self::Write(WriteRefusal::ValueTooLarge { bytes })) [bytes: "a size"]
     10 (Self::Write(WriteRefusal::TooManySeen { dots })) [dots: "a size"]
     11 (Self::Write(WriteRefusal::Unsettled { dot, age_ms })) [dot, age_ms: "an age"]
+    12 (Self::Write(WriteRefusal::NeedsAgreement)) []
     else Self::Write(other) => Self::Malformed { cause: other.to_string() }
 }
 
@@ -149,12 +150,6 @@ const OUTCOME_LIST: List<OneOf<OpOutcome>> =
 
 /// The outcomes of the most common write, encoded.
 const ONE_PUT: &[u8] = &[0x81, 0];
-
-/// Whether these are the encoded outcomes of a retry that has found an earlier attempt.
-pub(crate) fn is_repeated(outcomes: &Bytes) -> bool {
-    outcomes != ONE_PUT
-        && decode_outcomes(outcomes.clone()).is_ok_and(|it| it.contains(&OpOutcome::Repeated))
-}
 
 /// Encodes the outcome of each op of a write.
 pub fn encode_outcomes(outcomes: &[OpOutcome]) -> Bytes {

@@ -159,7 +159,7 @@ reasons! {
     ReplicaStuck = "replica_stuck", Warning, after 0 s;
     /// A read or a verification has found corruption in this node's copy of a database.
     DatabaseCorrupt = "database_corrupt", Critical, after 0 s;
-    /// An attempt of a retried put has reached this holder late, and has changed a key's value.
+    /// No longer raised.
     LateAttempt = "late_attempt", Warning, after 0 s;
     /// A repair or a rollback has saved values in a file that no user has dismissed.
     #[doc(hidden, alias = "internal")]

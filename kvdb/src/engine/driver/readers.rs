@@ -48,9 +48,6 @@ impl OpenDatabases {
             let database = &advance.database;
             if let Some(shared) = self.get(database) {
                 let stats = stats(engine, database);
-                if stats.late_attempt_turns > 0 {
-                    log_late_attempts(engine, database, &shared);
-                }
                 if advance.switched {
                     shared.reset(whole_vv(engine, database), stats);
                 } else {
@@ -90,22 +87,6 @@ impl OpenDatabases {
     }
 }
 
-/// Logs the keys that late attempts have changed since `shared` was last updated. The health condition names no keys, because it needs no
-/// right to read them.
-fn log_late_attempts<S: Store>(engine: &Engine<S>, database: &DatabaseId, shared: &Shared) {
-    let Some(late) = engine.replica(database).map(crdt::Replica::late_attempts) else {
-        return;
-    };
-    if late.turns == shared.stats().late_attempt_turns {
-        return;
-    }
-    let name = shared.name.get();
-    let database = name.map_or_else(|| database.to_string(), ToString::to_string);
-    for key in &late.keys {
-        tracing::warn!(%database, ?key, "a late attempt of a retried put has changed a value");
-    }
-}
-
 pub(super) fn stats<S: Store>(engine: &Engine<S>, database: &DatabaseId) -> ReplicaStats {
     engine
         .replica(database)
@@ -117,7 +98,5 @@ pub(super) fn stats<S: Store>(engine: &Engine<S>, database: &DatabaseId) -> Repl
             conflicts: replica.conflicts(),
             ahead_blocks: replica.ahead().0,
             ahead_writer: replica.ahead().1,
-            late_attempt_turns: replica.late_attempts().turns,
-            last_late_attempt: replica.late_attempts().last,
         })
 }

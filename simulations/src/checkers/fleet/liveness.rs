@@ -1,16 +1,12 @@
 //! Service continues: every call through a member that has not failed succeeds within the scenario's time limit, retries
 //! included. A scenario can also forbid copying databases, and flapping.
-//!
-//! After a fault, a settlement without ops leaves a retried put unconfirmed if another request has written the key's value. The put's time
-//! limit starts anew when the key is written again, or the failed member is ready.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crdt::internal::settled_id;
-use crdt::{Key, RequestId, WriteRefusal};
+use crdt::WriteRefusal;
 use hoarder_proto::wire::{Answer, Code, Refusal};
 
-use super::super::{Check, Merging, Model, Verdict};
+use super::super::{Check, Model, Verdict};
 use crate::fleet::{Asked, Directives, Expectations, FleetObservation, WATCH_CLIENT};
 use crate::observe::{NodeId, Observation};
 use crate::scenario::Scenario;
@@ -22,12 +18,6 @@ struct Pending {
     started: Time,
     limit: Time,
     text: String,
-    /// The key of a plain write that has only one.
-    key: Option<Key>,
-    request: RequestId,
-    /// The id under which a block would settle the call.
-    settlement: RequestId,
-    awaits_write: bool,
 }
 
 #[derive(Debug, Default)]
@@ -71,13 +61,6 @@ impl Liveness {
                 started,
                 limit,
                 text: asked.text(),
-                key: match &asked.ops[..] {
-                    [op] if !asked.conditional => Some(op.key.clone()),
-                    _ => None,
-                },
-                request: asked.request,
-                settlement: settled_id(asked.request),
-                awaits_write: false,
             });
         }
     }
@@ -121,27 +104,6 @@ impl Check for Liveness {
         "service continues"
     }
 
-    fn merging(&mut self, merging: &Merging<'_>, model: &Model) -> Verdict {
-        let ops = merging.block.ops();
-        let answers = merging.block.answers();
-        let is_new = !(model.blocks).contains_key(&(merging.database, merging.block.dot()));
-        for call in self.pending.values_mut().filter(|_| is_new) {
-            if ops.is_empty() && answers.iter().any(|it| it.request == call.settlement) {
-                let value = (call.key.as_ref())
-                    .and_then(|key| merging.before.winner(key, merging.wall))
-                    .and_then(|dot| model.blocks.get(&(merging.database, dot)));
-                let is_overwritten = value.is_some_and(|block| {
-                    block.answers().iter().all(|it| it.request != call.request)
-                });
-                call.awaits_write = self.has_fault && is_overwritten;
-            } else if call.awaits_write && ops.iter().any(|op| Some(&op.key) == call.key.as_ref()) {
-                call.started = model.now;
-                call.awaits_write = false;
-            }
-        }
-        Ok(())
-    }
-
     fn seen(&mut self, seen: &Observation<'_>, model: &Model) -> Verdict {
         let now = model.now;
         if now < self.clients_start {
@@ -152,11 +114,10 @@ impl Check for Liveness {
             started,
             limit,
             text,
-            ..
         }) = self
             .pending
             .values()
-            .find(|call| !call.awaits_write && now > call.started + call.limit)
+            .find(|call| now > call.started + call.limit)
         {
             return Err(format!(
                 "{text} through n{node}, started at {started} s, did not succeed within {limit} s"
@@ -186,14 +147,6 @@ impl Check for Liveness {
                 FleetObservation::Ready { node, .. } | FleetObservation::ViewChanged { node, .. },
             ) if self.expect.stable => {
                 return Err(format!("n{node} flaps: its view or its readiness changed"));
-            }
-            Observation::Fleet(FleetObservation::Ready { node, .. })
-                if self.failed.contains(node) =>
-            {
-                for call in self.pending.values_mut().filter(|it| it.awaits_write) {
-                    call.started = now;
-                    call.awaits_write = false;
-                }
             }
             Observation::Healed => {
                 self.healed = true;

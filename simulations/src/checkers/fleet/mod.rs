@@ -1,5 +1,6 @@
 //! Fleet checkers.
 
+mod attempts;
 mod chain;
 mod claims;
 mod composition;
@@ -43,6 +44,7 @@ pub(super) fn all(scenario: &Scenario) -> Vec<Box<dyn Check>> {
         Box::new(zones::Zones::new(!directives.zones.is_empty())),
         Box::new(once::Once::default()),
         Box::new(winner::Winner::new(directives.expect.one_winner)),
+        Box::new(attempts::Attempts::new(directives.expect.one_plain_attempt)),
         Box::new(refusals::Refusals::default()),
         Box::new(composition::Composition::default()),
         Box::new(upgrades::MixedFleet::default()),

@@ -278,10 +278,7 @@ impl Check for Once {
         for block in model.blocks.values().filter(|it| !is_reissue(it)) {
             // The attempts of a counter's add have different ids, but one marker, which has no ops.
             let is_lost_marker = |answer: &Answer| answer.ops.is_empty() && is_lost_at_edge(block);
-            let is_request = |answer: &&Answer| {
-                !is_lost_marker(answer) && !model.is_settlement_id(&answer.request)
-            };
-            for answer in block.answers().iter().filter(is_request) {
+            for answer in block.answers().iter().filter(|it| !is_lost_marker(it)) {
                 if let Some(other) = answers.insert(answer.request, block)
                     && !self.may_repeat(&answer.request)
                     && !(self.is_retried(&answer.request) && are_two_edges(block, other))

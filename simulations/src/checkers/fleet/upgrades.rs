@@ -1,4 +1,4 @@
-//! A member of 0.5.0 or 0.6.0 gets no block that only a later release understands. Its simulated engine would merge that block correctly.
+//! A member of an earlier release gets no block that only a later release understands. Its simulated engine would merge that block correctly.
 //!
 //! The coverage marks show that old and upgraded members have worked on the same requests:
 //!
@@ -8,7 +8,7 @@
 //! | `agreed_across_upgrade` | A holder merges the agreed writes of a decider on the other side of the upgrade |
 //! | `retried_across_upgrade` | A client sends one write to an old member and to an upgraded one |
 //! | `committed_across_upgrade` | An old holder and an upgraded one each commit an attempt of one write |
-//! | `settled_after_upgrade` | A settlement is merged after the last upgrade |
+//! | `settled_after_upgrade` | The fence of a retry is merged after the last upgrade |
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -55,9 +55,9 @@ pub(super) struct MixedFleet {
     marks: BTreeMap<&'static str, u64>,
 }
 
-fn is_settlement(block: &Block, model: &Model) -> bool {
+fn is_fence(block: &Block, model: &Model) -> bool {
     let mut answers = block.answers().iter();
-    model.is_term(block) && answers.any(|answer| model.is_settlement_id(&answer.request))
+    model.is_term(block) && answers.any(|answer| model.is_fence(&answer.request))
 }
 
 /// The property of a block that the release with this protocol level does not know.
@@ -65,7 +65,7 @@ fn unknown_feature(block: &Block, level: u64, model: &Model) -> Option<&'static 
     let (role, _) = Role::of(block);
     match level {
         RELEASE_0_5 if block.version() >= 3 => Some("has version 3"),
-        RELEASE_0_5 | RELEASE_0_6 if is_settlement(block, model) => Some("is a settlement"),
+        _ if is_fence(block, model) => Some("is a fence"),
         RELEASE_0_5 | RELEASE_0_6 if matches!(role, Role::Timed | Role::Untimed) => {
             Some("needs the second version of a key's order")
         }
@@ -94,10 +94,7 @@ impl MixedFleet {
             let crosses = is_mixed && author != side;
             self.mark("agreed_across_upgrade", crosses && model.is_term(block));
         }
-        self.mark(
-            "settled_after_upgrade",
-            !is_mixed && is_settlement(block, model),
-        );
+        self.mark("settled_after_upgrade", !is_mixed && is_fence(block, model));
     }
 }
 

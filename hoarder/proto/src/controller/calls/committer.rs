@@ -10,6 +10,7 @@ use crate::claims::Readiness;
 use crate::controller::context::{Context, Leases};
 use crate::controller::holdings::Databases;
 use crate::limits::{DEFAULT_DEADLINE, MAX_CALLS};
+use crate::registry::RETRIES_LEVEL;
 use crate::routing::{Calls, Check};
 use crate::wire::{Code, DelegatedWrite, Delegation, Report, WriteVerdict};
 use crate::{Input, Moment, Output};
@@ -34,6 +35,7 @@ struct Job {
     arrived: Moment,
     /// When the sender took its reports, which is when the quorum check began.
     began: Moment,
+    is_only_attempt: bool,
     report: Option<Report>,
     phase: Phase,
 }
@@ -79,6 +81,7 @@ impl Committer {
             count,
             arrived: cx.last,
             began: cx.last.saturating_sub(Moment::from_millis(delay)),
+            is_only_attempt: cx.supports(RETRIES_LEVEL),
             report: None,
             phase,
         };
@@ -94,6 +97,7 @@ impl Committer {
         (call - first < job.count as u64).then_some(Check {
             began: job.began,
             is_required: true,
+            is_only_attempt: job.is_only_attempt,
         })
     }
 

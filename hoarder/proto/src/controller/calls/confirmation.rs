@@ -1,15 +1,14 @@
 //! Calls that have been executed, and wait until enough holders have their result on disk. See [`crate::barrier`].
 
 use std::cell::Cell;
-use std::time::Duration;
 
 use bytes::Bytes;
 use crdt::mutation::{Mutation, active};
-use crdt::{DatabaseId, Dot, OpOutcome, VersionVector};
+use crdt::{DatabaseId, Dot, VersionVector};
 use kvdb_proto::health::internal::Impact;
 
 use super::forwarding::Forwarder;
-use super::rules::{is_final, may_be_overtaken, qualify_empty_delete};
+use super::rules::{is_final, qualify_empty_delete};
 use super::state::{CallGroup, CallState, Confirming, ObservedResponse};
 use crate::Moment;
 use crate::barrier::{
@@ -19,8 +18,7 @@ use crate::claims::Readiness;
 use crate::controller::context::{Context, Leases};
 use crate::controller::holdings::{Databases, Diagnosis, View};
 use crate::routing::{Call, NOTHING, Origin};
-use crate::wire::ops::decode_write;
-use crate::wire::{Answer, Code, Operation, Refusal, encode_outcomes};
+use crate::wire::{Answer, Code, Refusal};
 
 /// A borrowed view of the controller that confirms calls and responds to them while one input is handled.
 pub(crate) struct Confirmer<'a> {
@@ -53,7 +51,6 @@ impl Confirmer<'_> {
             group,
             asked,
             observed: None,
-            attempt: None,
             at: now,
         });
         let agreement = self.state.calls.get(first).and_then(|call| {
@@ -85,29 +82,6 @@ impl Confirmer<'_> {
         observed: Option<Code>,
         payload: Bytes,
     ) {
-        self.await_blocks(number, merged, observed, None, payload);
-    }
-
-    /// Confirms a retry once its settlement, which `merged` includes, is on enough disks. Otherwise a later read could find another
-    /// attempt at holders that lack the settlement.
-    pub(super) fn await_settlement(
-        &mut self,
-        number: u64,
-        merged: &VersionVector,
-        attempt: Dot,
-        outcomes: Bytes,
-    ) {
-        self.await_blocks(number, merged, None, Some(attempt), outcomes);
-    }
-
-    fn await_blocks(
-        &mut self,
-        number: u64,
-        merged: &VersionVector,
-        observed: Option<Code>,
-        attempt: Option<Dot>,
-        payload: Bytes,
-    ) {
         let Some(call) = self.state.calls.get(number) else {
             return;
         };
@@ -125,7 +99,6 @@ impl Confirmer<'_> {
             group,
             asked,
             observed,
-            attempt,
             at: now,
         });
         let mut holders: std::collections::BTreeSet<_> =
@@ -135,43 +108,6 @@ impl Confirmer<'_> {
             .barrier
             .wait_for_all(database, merged, &holders, token, durability, deadline);
         self.settle(database);
-    }
-
-    /// Ends a retried put whose key another attempt could still change. It succeeds only if no holder can have one.
-    pub(super) fn end_unsettled(
-        &mut self,
-        number: u64,
-        merged: &VersionVector,
-        attempt: Dot,
-        age: Duration,
-    ) {
-        let Some(call) = self.state.calls.get(number) else {
-            return;
-        };
-        let Operation::Write { payload, .. } = &call.operation else {
-            return;
-        };
-        let ops = decode_write(payload.clone()).map_or(0, |it| it.len());
-        let outcomes = encode_outcomes(&vec![OpOutcome::Repeated; ops]);
-        if self.cx.has_all_attempts(&call.database, attempt, Some(age)) {
-            // The last attempt may have arrived after the proposal.
-            let mut all = self.cx.own(&call.database);
-            all.merge(merged);
-            return self.await_settlement(number, &all, attempt, outcomes);
-        }
-        self.cx.ask_for_copies(call.database);
-        let claims = self.cx.registry.holders(&call.database).claims.keys();
-        let has_attempt = |holder: &_| {
-            let report = self.cx.barrier.acked(&call.database, holder);
-            report.is_some_and(|it| it.covers(&attempt))
-        };
-        let answer = Answer {
-            dot: Some(attempt),
-            holders: claims.copied().filter(has_attempt).collect(),
-            reason: Some(UnconfirmedReason::OtherAttempt),
-            ..Answer::plain(self.cx.me, outcomes)
-        };
-        self.finish(number, Code::Unconfirmed, answer);
     }
 
     /// Applies a raised write quorum to the writes with default durability that are already waiting.
@@ -271,7 +207,6 @@ impl Confirmer<'_> {
         let Some(Confirming {
             group,
             observed,
-            attempt,
             at,
             ..
         }) = self.state.confirming.remove(&token)
@@ -297,7 +232,7 @@ impl Confirmer<'_> {
             (None, Some(_)) => Code::Unconfirmed,
             (None, None) => Code::Done,
         };
-        answer.dot = attempt.or(outcome.dot);
+        answer.dot = outcome.dot;
         answer.reason = outcome
             .unconfirmed
             .or(outcome.short.then_some(UnconfirmedReason::Deadline));
@@ -307,13 +242,6 @@ impl Confirmer<'_> {
                 continue;
             };
             answer.payload = call.outcomes.clone();
-            let code = match (code, answer.dot) {
-                (Code::Done, Some(dot)) if may_be_overtaken(self.view(), call, dot) => {
-                    answer.reason = Some(UnconfirmedReason::OtherAttempt);
-                    Code::Unconfirmed
-                }
-                _ => code,
-            };
             self.state
                 .barrier_times
                 .observe(self.cx.last.saturating_sub(at));

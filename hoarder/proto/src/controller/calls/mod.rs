@@ -43,7 +43,7 @@ pub(crate) use delegator::Batch;
 pub(super) use forwarding::forwarding_order;
 pub(super) use read_lease::is_check;
 pub(crate) use rules::Admission;
-pub(super) use rules::{needs_quorum, require_agreement};
+pub(super) use rules::{is_only_attempt, needs_quorum, require_agreement};
 pub(super) use state::CallState;
 
 /// The source, request id and database of a call that is about to be registered.

@@ -3,12 +3,10 @@
 //! A step returns the next phase, or `None` if the group has ended or must wait. A later input queues a waiting group again, so steps never
 //! recurse.
 
-use std::time::Duration;
-
 use bytes::Bytes;
-use crdt::internal::refusal_id;
+use crdt::DatabaseId;
+use crdt::internal::{Flaw, refusal_id};
 use crdt::mutation::{Mutation, active};
-use crdt::{DatabaseId, WriteRefusal};
 use kvdb_proto::PeerId;
 use kvdb_proto::health::internal::Impact;
 
@@ -17,7 +15,7 @@ use super::delegator::CommitterRank;
 use super::forwarding::{Forwarder, forwarding_order};
 use super::paxos::{Paxos, ReleasedCall};
 use super::quorum::{Need, Verdict};
-use super::rules::{Admission, Rules};
+use super::rules::{Admission, Rules, is_only_attempt};
 use super::state::{CallGroup, CallState, Inspecting, InspectingCall, Phase};
 use crate::agreement::{CallToPropose, Kind};
 use crate::barrier::Durability;
@@ -27,7 +25,7 @@ use crate::controller::holdings::{Databases, View};
 use crate::registry::FORMAT_2_LEVEL;
 use crate::routing::{Call, Check, NOTHING, Route, Waiting};
 use crate::wire::ops::decode_write;
-use crate::wire::{Answer, Code, Message, Operation, Refusal, is_repeated};
+use crate::wire::{Answer, Code, Message, Operation};
 use crate::{Input, Moment, Output, legacy};
 
 pub(super) struct Pipeline<'a> {
@@ -67,6 +65,13 @@ impl Pipeline<'_> {
         // The members would reject the calls of a forgotten node, and its copies are stale.
         if !self.cx.is_member() || call.needs_authorization {
             return self.end(group, Code::NotReady);
+        }
+        // The caller's member continues by agreement.
+        if call.unknown
+            && is_only_attempt(self.view(), &database, &call.operation)
+            && !Flaw::ReroutePlain.is_active()
+        {
+            return self.end(group, Code::Broken);
         }
         let obstacle = self.rules().obstacle(call);
         if let Some(impact) = obstacle.filter(|impact| *impact > Impact::Behind || call.is_recorded)
@@ -241,9 +246,11 @@ impl Pipeline<'_> {
     /// The quorum check: ensures that the calls see every write confirmed before now. It uses a lease, delegates the commit to another
     /// holder, or waits for a round of reports.
     fn check(&mut self, group: &CallGroup, need: Need, now: Moment) -> Option<Phase> {
+        let operation = &self.state.calls.get(group.first)?.operation;
         let check = Check {
             began: now,
             is_required: true,
+            is_only_attempt: is_only_attempt(self.view(), &group.database, operation),
         };
         self.each(group, |it, call| it.state.calls.check_begins(call, check));
         let call = self.state.calls.get(group.first)?;
@@ -365,10 +372,6 @@ impl Pipeline<'_> {
         for proposal in std::mem::take(&mut self.state.paxos.chosen) {
             for response in proposal.responses {
                 match response {
-                    Input::Committed(call, dot, payload) if is_repeated(&payload) => {
-                        self.confirmer()
-                            .await_settlement(call, &proposal.merged, dot, payload);
-                    }
                     Input::Committed(call, dot, payload) => {
                         self.state.committed(call, dot, payload);
                     }
@@ -377,17 +380,6 @@ impl Pipeline<'_> {
                             .await_state(call, &proposal.merged, None, payload);
                     }
                     Input::Answered(call, Code::Refused, payload) => {
-                        if let Ok(Refusal::Write(WriteRefusal::Unsettled { dot, age_ms })) =
-                            Refusal::decode(payload.clone())
-                        {
-                            self.confirmer().end_unsettled(
-                                call,
-                                &proposal.merged,
-                                dot,
-                                Duration::from_millis(age_ms),
-                            );
-                            continue;
-                        }
                         self.confirmer().await_state(
                             call,
                             &proposal.merged,

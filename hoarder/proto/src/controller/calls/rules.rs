@@ -1,7 +1,7 @@
 //! What a call needs before it may reach the store. These functions change nothing.
 
 use crdt::mutation::Defect;
-use crdt::{DatabaseId, Dot, WriteRefusal};
+use crdt::{DatabaseId, WriteRefusal};
 use kvdb_proto::health::internal::Impact;
 
 use super::quorum::Need;
@@ -9,10 +9,10 @@ use crate::Moment;
 use crate::barrier::{Durability, Refused, UnconfirmedReason, admit};
 use crate::controller::context::Leases;
 use crate::controller::holdings::{Obstacles, View};
-use crate::limits::{MAX_REROUTED_BYTES, SLOW_WRITE};
-use crate::registry::ORDER_LEVEL;
+use crate::limits::MAX_REROUTED_BYTES;
+use crate::registry::RETRIES_LEVEL;
 use crate::routing::Call;
-use crate::wire::{Answer, Code, Operation, Refusal, is_repeated};
+use crate::wire::{Answer, Code, Operation, Refusal};
 
 /// What a holder does with a call that is routed to it.
 pub(crate) enum Admission {
@@ -51,18 +51,15 @@ pub(crate) fn require_agreement(view: View<'_>, database: &DatabaseId, operation
     }
 }
 
-/// Whether a plain write in the block `dot` was so slow that an unreachable member may have a later attempt of it. Its caller's member
-/// then repeats it, so that it is settled like any retry.
-pub(super) fn may_be_overtaken(view: View<'_>, call: &Call, dot: Dot) -> bool {
-    let cx = view.cx;
-    let age = call.check.map(|it| cx.last.saturating_sub(it.began));
-    age >= Some(SLOW_WRITE)
-        && !call.is_conditional()
-        && !is_repeated(&call.outcomes)
-        && needs_quorum(view, &call.database, &call.operation)
-        && cx.supports(ORDER_LEVEL)
-        && (cx.membership.others()).any(|it| !cx.is_reachable(&it))
-        && !cx.has_all_attempts(&call.database, dot, age)
+/// Whether the operation is a plain write that no other plain attempt of its request may follow. See `docs/design/retries.md`.
+pub(crate) fn is_only_attempt(
+    view: View<'_>,
+    database: &DatabaseId,
+    operation: &Operation,
+) -> bool {
+    matches!(operation, Operation::Write { conditional, .. } if !conditional)
+        && needs_quorum(view, database, operation)
+        && view.cx.supports(RETRIES_LEVEL)
 }
 
 /// Whether a refusal that the holders have agreed on also stops the request's attempts that are still in flight. Only a failed condition

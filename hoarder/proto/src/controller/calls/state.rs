@@ -118,8 +118,6 @@ pub(super) struct Confirming {
     pub(super) group: CallGroup,
     pub(super) asked: Option<Durability>,
     pub(super) observed: Option<ObservedResponse>,
-    /// The dot in the response to a settled retry, which waits for more than that block.
-    pub(super) attempt: Option<Dot>,
     pub(super) at: Moment,
 }
 

@@ -21,7 +21,7 @@ use kvdb_proto::health::internal::Impact;
 use super::options::Options;
 use crate::barrier::Barrier;
 use crate::interface::Start;
-use crate::limits::{BEAT_INTERVAL, LEASE_EXPIRY, MIN_LINK_TIMEOUT};
+use crate::limits::{BEAT_INTERVAL, MIN_LINK_TIMEOUT};
 use crate::links::Links;
 use crate::membership::{Action, Membership};
 use crate::reconcile::Reconcile;
@@ -115,8 +115,6 @@ pub(crate) struct Context {
     /// leases need a majority rather than half, because the other half may have forgotten this node while it was stopped.
     pub(crate) interruption: Option<MembershipCheck>,
     pub(crate) dead_since: BTreeMap<PeerId, Moment>,
-    /// For each database, the members that have reported having no copy since its claims and the topology last changed.
-    pub(crate) without_copy: BTreeMap<DatabaseId, BTreeSet<PeerId>>,
     pub(crate) links: Links,
     pub(crate) impairments: Impairments,
     pub(crate) topology: Topology,
@@ -172,7 +170,6 @@ impl Context {
             interruption: Some(MembershipCheck::new(Moment::ZERO)),
             membership,
             dead_since: BTreeMap::new(),
-            without_copy: BTreeMap::new(),
             links: Links::default(),
             impairments: Impairments::default(),
             clock: clock::FleetClock::default(),
@@ -198,48 +195,6 @@ impl Context {
             .acked(database, &self.me)
             .cloned()
             .unwrap_or_default()
-    }
-
-    /// Whether this member has every attempt of the request that a block records, except perhaps some with lower stamps. A holder
-    /// that has the block commits no other, so its report of that block includes its own attempt. A member that was already dead when
-    /// the block was stamped, `age` ago, has passed no later quorum check. Any other member may have been a holder then, even if its
-    /// claim has since been evicted, so it must report that it has no copy.
-    pub(crate) fn has_all_attempts(
-        &self,
-        database: &DatabaseId,
-        block: crdt::Dot,
-        age: Option<Duration>,
-    ) -> bool {
-        let own = self.own(database);
-        // While this member was cut off itself, the others may still have heard the dead one.
-        let contact = self.membership.contact();
-        let silence = age.map(|it| it + LEASE_EXPIRY);
-        let silence =
-            silence.filter(|silence| contact.is_some_and(|since| since + *silence <= self.last));
-        let is_known = |peer: &PeerId| {
-            let report = self.barrier.acked(database, peer);
-            report.is_some_and(|acked| acked.covers(&block) && own.dominates(acked))
-                || silence.is_some_and(|it| self.is_dead_for(peer, it, self.last))
-                || self.lacks_copy(database, peer)
-        };
-        let holders = self.registry.holders(database).claims.keys();
-        (holders.copied().chain(self.membership.others())).all(|it| is_known(&it))
-    }
-
-    fn lacks_copy(&self, database: &DatabaseId, peer: &PeerId) -> bool {
-        (self.without_copy.get(database)).is_some_and(|it| it.contains(peer))
-    }
-
-    /// Asks the live members without a claim whether they still have a copy, for a later [`Self::has_all_attempts`].
-    pub(crate) fn ask_for_copies(&mut self, database: DatabaseId) {
-        for peer in self.membership.live() {
-            if !self.registry.claims(&database).contains_key(peer)
-                && *peer != self.me
-                && !self.lacks_copy(&database, peer)
-            {
-                self.out.request_report(*peer, database, Rpc::Copy);
-            }
-        }
     }
 
     /// Whether a majority has this registry state on disk.

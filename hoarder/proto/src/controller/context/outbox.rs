@@ -34,8 +34,6 @@ pub(crate) enum Rpc {
     Rollback,
     /// The repeat of a `Rollback` check whose report lacked acknowledged writes.
     ConfirmRollback,
-    /// A check that a member without a claim has no copy either, and so no attempt of a retried write.
-    Copy,
     /// A request for the time, sent at this moment.
     Time(Moment),
     /// A probe, sent at this time.

@@ -94,7 +94,6 @@ impl Replicas {
 
     /// A new store id or a removed claim invalidates the member's acknowledgements of the database.
     pub(crate) fn claims_changed(&mut self, cx: &mut Context, database: DatabaseId) {
-        cx.without_copy.remove(&database);
         for peer in cx.membership.others() {
             let store = self.store(database, peer);
             if store.is_some() && store != ready_store(cx, &database, &peer) {
