@@ -15,13 +15,19 @@ import (
 
 // member is a mock fleet member. Its response to a write has its own id as the dot, and names holder.
 type member struct {
-	id, holder                          string
+	id, holder, process string
+	// named is the process that the last write named.
+	named                               string
 	unready, silent, dead, refusesWrite bool
 	searches                            atomic.Int32
 }
 
 func (m *member) ServeHTTP(response http.ResponseWriter, request *http.Request) {
 	response.Header().Set("kvdb-served-by", m.id)
+	if request.Method != http.MethodGet {
+		m.named = request.Header.Get("kvdb-process")
+		response.Header().Set("kvdb-process", m.process)
+	}
 	switch {
 	case request.URL.Path == "/readyz":
 		if m.searches.Add(1); m.silent {
@@ -148,4 +154,29 @@ func TestCloseDuringASearchLeavesNoGoroutine(t *testing.T) {
 	db.Close()
 	waitUntil(t, noGoroutineIn("clients/go.(*"))
 	waitUntil(t, noGoroutineIn("persistConn"))
+}
+
+func TestAllAttemptsOfAWriteNameOneSteadyProcess(t *testing.T) {
+	first := &member{id: "a", process: "a1"}
+	second := &member{id: "b", process: "b1"}
+	db := fleet(t, first, second)
+	put := func(at *member, want string, options ...kvdb.Option) {
+		t.Helper()
+		if must(db.Put(ctx, "/k", nil, options...)); at.named != want {
+			t.Fatalf("the put named %q, want %q", at.named, want)
+		}
+	}
+	put(first, "")
+	put(first, "a1")
+	put(first, "none", kvdb.Request(strings.Repeat("ab", 16)))
+	first.refusesWrite = true
+	put(second, "a1")
+	second.process = "b2"
+	if must(db.WriteMany(ctx, []kvdb.Op{kvdb.PutOp("/k", nil)})); second.named != "b1" {
+		t.Fatalf("the page named %q", second.named)
+	}
+	for range 100 {
+		put(second, "")
+	}
+	put(second, "b2")
 }

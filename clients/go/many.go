@@ -121,6 +121,7 @@ func (c *Client) WriteMany(ctx context.Context, ops []Op, options ...Option) ([]
 		pending := writes[:count]
 		writes = writes[count:]
 		request.body = encodePage(pending)
+		request.process = c.servers[c.current.Load()].process.name()
 		last := c.retry(ctx, request, func(server *server) (err *Error, again bool) {
 			pending, err = c.writePage(ctx, server, request, pending)
 			request.body = encodePage(pending)

@@ -53,6 +53,8 @@ type call struct {
 	urgent bool
 	// began is set once an attempt may have been written. The server refuses a retry if the database was dropped since.
 	began time.Time
+	// process is the value of processHeader in every attempt; empty for no header.
+	process string
 	// deadline starts in send, unless several requests share it.
 	deadline deadline
 }
@@ -254,6 +256,9 @@ func (c *Client) attempt(parent context.Context, server *server, call call, read
 	if notAfter != "" {
 		request.Header.Set("kvdb-not-after-ms", notAfter)
 	}
+	if call.process != "" {
+		request.Header.Set(processHeader, call.process)
+	}
 	if !call.began.IsZero() {
 		request.Header.Set("kvdb-retry-age-ms", strconv.FormatInt(time.Since(call.began).Milliseconds(), 10))
 	}
@@ -267,6 +272,7 @@ func (c *Client) attempt(parent context.Context, server *server, call call, read
 		if id := response.Header.Get("kvdb-fleet"); id != "" && response.StatusCode < 500 {
 			c.fleet.CompareAndSwap(nil, &id)
 		}
+		server.process.observe(response.Header.Get(processHeader))
 		stream := &body{response.Body, server, abort}
 		if response.StatusCode != http.StatusOK && response.StatusCode != http.StatusCreated {
 			content, _ := readAll(stream)

@@ -39,6 +39,7 @@ type server struct {
 	// peerID and failedAt are nil until known.
 	peerID   atomic.Pointer[string]
 	failedAt atomic.Pointer[time.Time]
+	process  process
 
 	mutex   sync.Mutex
 	waiting map[*waiter]struct{}

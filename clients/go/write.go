@@ -118,8 +118,12 @@ func keyCall(method, key string, value []byte, options []Option, allowed string)
 }
 
 func (c *Client) write(ctx context.Context, call call) (Result, error) {
-	if !call.params.Has("request") {
+	if call.params.Has("request") {
+		// An earlier call may have named a process for this id.
+		call.process = "none"
+	} else {
 		call.params.Set("request", uniqueID())
+		call.process = c.servers[c.current.Load()].process.name()
 	}
 	var result Result
 	err := c.fetch(ctx, call, func(_ http.Header, body []byte) error { return result.parse(body) })
