@@ -205,6 +205,25 @@ def write_and_search(db: kvdb.Client) -> str | None:
     return dot
 
 
+def test_all_attempts_of_a_write_name_one_steady_process(members: list[Member]) -> None:
+    first, second, _ = members
+    with kvdb.Client([first.url, second.url]) as db:
+
+        def named(member: Member, request: str | None = None) -> str | None:
+            assert db.put("/k", "", request=request).dot == member.peer
+            return member.named
+
+        assert named(first) is None
+        assert named(first) == "a1"
+        assert named(first, "ab" * 16) == "none"
+        first.write_status = 502
+        assert named(second) == "a1"
+        second.process = "b2"
+        db.write_many([kvdb.Put("/k", "")])
+        assert second.named == "b1"
+        assert [named(second) for _ in range(101)] == [None] * 100 + ["b2"]
+
+
 @pytest.mark.parametrize("many", [False, True])
 def test_writes_move_to_the_named_holder(members: list[Member], many: bool) -> None:
     members[0].holder, members[1].hangs = "c", True

@@ -228,6 +228,9 @@ class Member(ThreadingHTTPServer):
         self.write_status = self.ready_status = 200
         self.hangs = False
         self.last_write = ""
+        self.process = f"{peer}1"
+        self.named: str | None = None
+        """The process that the last write named."""
         self.document: object = {}
         """The response to every read."""
         self.closed = threading.Event()
@@ -268,5 +271,8 @@ class MemberHandler(BaseHTTPRequestHandler):
         self.rfile.read(int(self.headers.get("content-length", 0)))
         self.send_response_only(status)
         self.send_header("kvdb-served-by", served_by)
+        if self.command != "GET":
+            self.server.named = self.headers.get("kvdb-process")
+            self.send_header("kvdb-process", self.server.process)
         self.end_headers()
         self.wfile.write(json.dumps(body).encode())

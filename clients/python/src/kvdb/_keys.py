@@ -32,6 +32,7 @@ from ._model import (
     to_bytes,
     ttl_ms,
 )
+from ._naming import NO_PROCESS
 from ._server import Headers
 from ._transport import JSON, Call, Params, Transport, backoff
 
@@ -296,6 +297,7 @@ class Keys:
         options: WriteOptions,
     ) -> Written:
         request = options.get("request")
+        headers = headers | (self._transport.name_process() if request is None else NO_PROCESS)
         if request is None:
             request = new_request()
         elif not re.fullmatch("[0-9a-f]{32}", request):

@@ -55,7 +55,7 @@ async def write_all(transport: Transport, writes: Sequence[Write], params: Param
 
     def call() -> Call:
         body = b'{"writes": [%b]}' % b",".join(write.json for write in pending)
-        return Call("POST", "write-many", params, JSON, body)
+        return Call("POST", "write-many", params, headers, body)
 
     async def attempt(server: Server) -> None:
         try:
@@ -74,5 +74,6 @@ async def write_all(transport: Transport, writes: Sequence[Write], params: Param
     with suppress(Error):
         for page in pages(writes):
             pending[:] = page
+            headers = JSON | transport.name_process()
             await transport.retry(call(), attempt)
     return [write.result for write in writes]

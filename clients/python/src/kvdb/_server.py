@@ -18,6 +18,7 @@ from urllib.parse import quote, urlsplit
 import h11
 
 from ._connection import Connection, Host
+from ._naming import MemberProcess
 
 Headers = Mapping[str, str]
 
@@ -67,6 +68,7 @@ class Server:
         if parsed.scheme not in ("http", "https") or not re.fullmatch("[!-~]+", name) or "?" in url or "#" in url:
             raise ValueError(f"the server {url!r} must be a URL such as http://127.0.0.1:7070")
         self.url = url.rstrip("/")
+        self.process = MemberProcess()
         self._tls = tls if parsed.scheme == "https" else None
         self._host = Host(name, (443 if self._tls else 80) if port is None else port)
         self._authority = (f"[{name}]" if ":" in name else name) + ("" if port is None else f":{port}")

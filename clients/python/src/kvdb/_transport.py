@@ -200,6 +200,10 @@ class Transport:
         """Whether there are several servers, and they are known to be in a fleet."""
         return self._headers.get("kvdb-fleet", "any") != "any"
 
+    def name_process(self) -> dict[str, str]:
+        """The headers for every attempt with request ids that were never sent before."""
+        return self.servers[self._current].process.headers()
+
     def fail_over(self, failed: Server, to: Server | None = None) -> None:
         """Moves to another server, by default the next, unless another call already has."""
         self._avoid_until[failed] = monotonic() + AVOID_FAILED_FOR
@@ -415,6 +419,7 @@ class Transport:
                 sent = True
                 try:
                     await response.read_head()
+                    server.process.observe(response.headers)
                     if self._headers.get("kvdb-fleet") == "any" and response.status < 500:
                         self._headers["kvdb-fleet"] = response.headers.get("kvdb-fleet", "any")
                     if response.status < 300:
