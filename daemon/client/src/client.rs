@@ -7,7 +7,7 @@ use std::time::Duration;
 use crdt::DatabaseName;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use ureq::http::{Method, Request, Response};
+use ureq::http::{HeaderValue, Method, Request, Response};
 use ureq::{Agent, AsSendBody, Body, Error, SendBody};
 
 use crate::database::{Database, SERVED_BY, header};
@@ -19,6 +19,7 @@ use crate::holder::HolderSearch;
 use crate::limits::{
     IDLE_TIMEOUT, MAX_LINE_BYTES, PROBE_TIMEOUT, RESPONSE_TIMEOUT, SOLE_SERVER_PROBE_TIMEOUT,
 };
+use crate::process::{PROCESS, Processes};
 use crate::retry::{Attempts, CurrentServer, Retry, Timing};
 use crate::tls::TlsOptions;
 use crate::transport::{Timeouts, agent, unsent_cause};
@@ -35,6 +36,7 @@ pub struct Client {
     pub(crate) at: Arc<CurrentServer>,
     pub(crate) search: Arc<HolderSearch>,
     pub(crate) fleet: FleetId,
+    pub(crate) processes: Arc<Processes>,
     pub(crate) token: Option<Arc<str>>,
     pub(crate) max_delay: Option<Duration>,
     retry_for: Duration,
@@ -64,6 +66,7 @@ struct Call<'a> {
     path: &'a str,
     kind: &'a str,
     header: Option<&'a ExtraHeader>,
+    process: Option<&'a HeaderValue>,
     body: &'a [u8],
 }
 
@@ -108,6 +111,7 @@ impl Client {
             at: Arc::new(CurrentServer::new(0, servers.len())),
             search: Arc::new(HolderSearch::new()),
             fleet: FleetId::new(servers.len()),
+            processes: Arc::default(),
             servers,
             token: None,
             max_delay: None,
@@ -175,6 +179,11 @@ impl Client {
         self.at.get()
     }
 
+    /// As [`Processes::name`], for a call that begins now.
+    pub(crate) fn name_process(&self, is_new: bool) -> Option<HeaderValue> {
+        self.processes.name(self.current_server(), is_new)
+    }
+
     /// Moves on from a failed server, unless another caller already has.
     pub(crate) fn fail_over(&self, failed: usize) {
         self.search.failed(failed);
@@ -215,16 +224,19 @@ impl Client {
         kind: &str,
         body: &[u8],
     ) -> Result<Response<Body>, ClientError> {
-        self.send_with(method, path, kind, None, body)
+        let has_ids = path.contains("request=") || crate::url::route(path) == Some("write-many");
+        let process = has_ids.then(|| self.name_process(false)).flatten();
+        self.send_with(method, path, kind, None, process.as_ref(), body)
     }
 
-    /// As [`Self::send`], with one more header.
+    /// As [`Self::send`], with one more header and the process to name.
     pub(crate) fn send_with(
         &self,
         method: Method,
         path: &str,
         kind: &str,
         header: Option<&ExtraHeader>,
+        process: Option<&HeaderValue>,
         body: &[u8],
     ) -> Result<Response<Body>, ClientError> {
         self.run(&Call {
@@ -233,6 +245,7 @@ impl Client {
             path,
             kind,
             header,
+            process,
             body,
         })
     }
@@ -245,6 +258,7 @@ impl Client {
             path,
             kind: "application/json",
             header: None,
+            process: None,
             body,
         })
     }
@@ -255,6 +269,7 @@ impl Client {
         at: usize,
         timing: Timing,
         path: &str,
+        process: Option<&HeaderValue>,
         body: &[u8],
     ) -> Result<Vec<u8>, ClientError> {
         let call = Call {
@@ -263,6 +278,7 @@ impl Client {
             path,
             kind: "application/json",
             header: None,
+            process,
             body,
         };
         read_body(self.attempt(at, timing, &call)?, false)
@@ -282,6 +298,7 @@ impl Client {
             path,
             kind: "",
             header,
+            process: None,
             body: &[],
         };
         self.attempt(at, timing, &call)
@@ -301,6 +318,7 @@ impl Client {
             kind,
             // A refusal would otherwise be lost when the server stops reading.
             header: Some(&ExtraHeader::new("expect", "100-continue")),
+            process: None,
             body: &[],
         };
         self.attempt_with(
@@ -324,6 +342,7 @@ impl Client {
             path,
             kind: "",
             header: None,
+            process: None,
             body: &[],
         };
         self.attempt(at, timing, &call)
@@ -397,6 +416,9 @@ impl Client {
         if let Some(extra) = call.header {
             request = request.header(extra.name, extra.value.as_str());
         }
+        if let Some(process) = call.process {
+            request = request.header(PROCESS, process.clone());
+        }
         if let Some(delay) = self.max_delay.filter(|_| !reads) {
             let health = self.get_once(at, timing, "/healthz")?;
             request = request.header(NOT_AFTER, not_after(health.headers(), delay)?);
@@ -424,6 +446,7 @@ impl Client {
         };
         let response = sent.map_err(|error| unreached(server, &error, reads, timing.deadline))?;
         self.fleet.observe(&response);
+        self.processes.observe(at, response.headers());
         if response.status().is_success() {
             Ok(response)
         } else if call.method == Method::HEAD {

@@ -28,9 +28,9 @@ impl Database {
         options: &WriteOptions,
     ) -> Result<Written, ClientError> {
         let url = self.url(&format!("/{}", add_path(key, options)?));
-        let body = CounterAdd { add: amount };
-        let written = self.client().call_with(Method::POST, &url, &body);
-        written.map_err(|error| error.of_write(&url))
+        let body =
+            serde_json::to_vec(&CounterAdd { add: amount }).map_err(ClientError::bad_input)?;
+        self.write(Method::POST, &url, "application/json", &body, options)
     }
 }
 

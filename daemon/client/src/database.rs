@@ -350,6 +350,8 @@ pub struct Database {
     client: Client,
     /// The path of the database, without a slash at the end.
     path: String,
+    /// See [`Self::with_new_request`].
+    is_request_new: bool,
 }
 
 impl Database {
@@ -357,6 +359,7 @@ impl Database {
         Self {
             client,
             path: format!("/v1/databases/{name}"),
+            is_request_new: false,
         }
     }
 
@@ -366,6 +369,16 @@ impl Database {
         Self {
             client: self.client.with_retries(retry_for),
             ..self
+        }
+    }
+
+    /// A handle for one write. `is_new` promises that its [`WriteOptions::request`] was never sent before.
+    #[doc(hidden, alias = "internal")]
+    #[must_use]
+    pub fn with_new_request(&self, is_new: bool) -> Self {
+        Self {
+            is_request_new: is_new,
+            ..self.clone()
         }
     }
 
@@ -485,10 +498,9 @@ impl Database {
         options: &WriteOptions,
     ) -> Result<Written, ClientError> {
         let url = self.batch_url(options)?;
-        let written = self.client.call_with(Method::POST, &url, batch);
-        written
+        let body = serde_json::to_vec(batch).map_err(ClientError::bad_input)?;
+        self.write(Method::POST, &url, "application/json", &body, options)
             .map(Written::without_foreign_dot)
-            .map_err(|error| error.of_write(&url))
     }
 
     /// As [`Self::apply`], for NDJSON with one [`BatchOp`] per line.
@@ -585,8 +597,10 @@ impl Database {
     ) -> Result<T, ClientError> {
         ClientError::check_body(body)?;
         let header = options.header();
+        let is_new = self.is_request_new || options.request.is_none();
+        let process = self.client.name_process(is_new);
         self.client
-            .send_with(method, path, kind, header.as_ref(), body)
+            .send_with(method, path, kind, header.as_ref(), process.as_ref(), body)
             .and_then(|response| read_json(response, false))
             .map_err(|error| error.of_write(path))
     }

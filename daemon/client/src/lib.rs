@@ -50,6 +50,7 @@ mod page;
 mod partitions;
 mod pattern_watch;
 pub mod problem;
+mod process;
 mod purge;
 mod records;
 mod retry;

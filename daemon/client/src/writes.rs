@@ -29,10 +29,11 @@ impl Database {
         let mut writes = Writes::new(ops, options)?;
         while let Some(query) = writes.next_page() {
             let url = self.url("/write-many").query(&query);
+            let process = client.name_process(true);
             let attempt = |at, timing| {
                 let response = writes
                     .body()
-                    .and_then(|body| client.post_once(at, timing, &url, &body));
+                    .and_then(|body| client.post_once(at, timing, &url, process.as_ref(), &body));
                 writes.record(response)?;
                 client.follow(at, writes.served_by());
                 Ok(())

@@ -42,7 +42,8 @@ pub(super) fn batch(args: &BatchArgs) -> Result<(), Failure> {
     };
     let id = args.request.begin();
     let options = args.write.options(Some(id.clone()));
-    let written = args.client.database()?.apply_lines(&lines, &options);
+    let writer = args.request.writer(&args.client.database()?);
+    let written = writer.apply_lines(&lines, &options);
     let written = written.map_err(|error| Failure::from(error).of_request(&id))?;
     if !is_terminal() {
         return print_json(&written);

@@ -78,7 +78,8 @@ pub(super) fn counter(command: CounterCommand) -> Result<(), Failure> {
             let id = args.request.begin();
             let options = args.write.options(Some(id.clone()));
             let database = args.client.database()?;
-            let written = database.add(&key, args.amount, &options);
+            let writer = args.request.writer(&database);
+            let written = writer.add(&key, args.amount, &options);
             let written = written.map_err(|error| Failure::from(error).of_request(&id))?;
             note_plain_value(&database, &key, &ReadOptions::default());
             show(&written, args.json)

@@ -127,7 +127,8 @@ pub(super) fn put(args: &PutArgs) -> Result<(), Failure> {
     } else {
         0
     };
-    let written = database.put(&key, &value, &options);
+    let writer = args.conditions.request.writer(&database);
+    let written = writer.put(&key, &value, &options);
     let written = written.map_err(|error| Failure::from(error).of_request(&id))?;
     if losers > 0 {
         note(format!(
@@ -215,7 +216,8 @@ pub(super) fn touch(args: &TouchArgs) -> Result<(), Failure> {
     let mut options = args.write.options(Some(id.clone()));
     options.condition = args.if_match.map(Condition::IfMatch);
     let database = args.client.database()?;
-    let written = database.touch(&key, args.ttl, &options);
+    let writer = args.request.writer(&database);
+    let written = writer.touch(&key, args.ttl, &options);
     let written = written.map_err(|error| Failure::from(error).of_request(&id))?;
     if written.dot.is_none() {
         return Err(not_found(
@@ -234,7 +236,8 @@ pub(super) fn rm(args: &RmArgs) -> Result<(), Failure> {
     let id = args.conditions.request.begin();
     let options = args.conditions.apply(args.write.options(Some(id.clone())));
     let database = args.client.database()?;
-    let written = database.delete(&key, &options);
+    let writer = args.conditions.request.writer(&database);
+    let written = writer.delete(&key, &options);
     let written = written.map_err(|error| Failure::from(error).of_request(&id))?;
     if written.dot.is_none() {
         return Err(not_found(

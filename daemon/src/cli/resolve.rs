@@ -6,7 +6,7 @@ use clap::Args;
 use kvdb::Prefix;
 use kvdb_client::api::Sibling;
 use kvdb_client::api::internal::{BatchOp, BatchRequest};
-use kvdb_client::{Database, Key, ListOptions, ReadOptions, new_request};
+use kvdb_client::{Database, Key, ListOptions, ReadOptions};
 use serde::Serialize;
 
 use super::failure::Failure;
@@ -88,7 +88,8 @@ pub(super) fn resolve(args: &ResolveArgs) -> Result<(), Failure> {
     };
     let id = args.request.begin();
     let options = args.write.options(Some(id.clone()));
-    let written = database.apply_lines(&BatchRequest::from(vec![op]).to_lines()?, &options);
+    let writer = args.request.writer(&database);
+    let written = writer.apply_lines(&BatchRequest::from(vec![op]).to_lines()?, &options);
     let written = written.map_err(|error| Failure::from(error).of_request(&id))?;
     show(&written, args.json)
 }
@@ -200,7 +201,7 @@ fn keep_winner(
     let mut op = keep(key, siblings, winner);
     // Without the condition, the old winner would hide a newer write, or undo a delete.
     op.if_match = Some(winner.dot.clone());
-    let options = args.write.options(Some(new_request()));
+    let options = args.write.options(None);
     match database.apply_lines(&BatchRequest::from(vec![op]).to_lines()?, &options) {
         Ok(_) => tally.resolved += 1,
         Err(error)

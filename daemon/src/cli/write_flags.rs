@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use kvdb::Dot;
-use kvdb_client::{Condition, Durability, WriteOptions};
+use kvdb_client::{Condition, Database, Durability, WriteOptions};
 
 use super::durations::request_timeout;
 use super::failure::{Exit, Failure};
@@ -110,6 +110,11 @@ impl RequestArgs {
         let interrupted = Failure::new(Exit::Unknown, "interrupted; the write may exist");
         note_on_interrupt(interrupted.of_request(&id).message);
         id
+    }
+
+    /// The handle for the one write with the id of [`Self::begin`].
+    pub(super) fn writer(&self, database: &Database) -> Database {
+        database.with_new_request(self.request.is_none())
     }
 }
 

@@ -256,7 +256,8 @@ impl Workload {
         let mut attempts = 0;
         loop {
             let start = self.now();
-            let outcome = send(&target, &Key::parse(key).unwrap(), op, &id)
+            let writer = target.with_new_request(attempts == 0);
+            let outcome = send(&writer, &Key::parse(key).unwrap(), op, &id)
                 .unwrap_or_else(|error| failure(&error));
             let again = match outcome {
                 Outcome::Written(Some(_)) => random.random_bool(0.1),

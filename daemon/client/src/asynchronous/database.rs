@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use crdt::{Key, Prefix};
+use hyper::header::HeaderValue;
 use hyper::{HeaderMap, Method};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
@@ -24,7 +25,6 @@ use crate::deadline::Deadline;
 use crate::limits::MAX_MANY_ITEMS;
 use crate::many::lacks_route;
 use crate::problem::Code;
-use crate::retry::Timing;
 use crate::swap::Swap;
 use crate::url::Url;
 use crate::watch::WatchState;
@@ -158,9 +158,9 @@ impl AsyncDatabase {
             path: self.key_url(key, &options.touch_query(ttl)),
             header: options.header(),
             body: Bytes::new(),
-            timing: Timing::default(),
+            ..Call::default()
         };
-        self.send(&call).await
+        self.send(&call, options.request.is_none()).await
     }
 
     /// Returns a counter's value, which is 0 before the first add.
@@ -182,7 +182,8 @@ impl AsyncDatabase {
         let body =
             serde_json::to_vec(&CounterAdd { add: amount }).map_err(ClientError::bad_input)?;
         let path = self.router.path(&add_path(key, options)?);
-        self.send(&Call::post(path, body, false)).await
+        self.send(&Call::post(path, body, false), options.request.is_none())
+            .await
     }
 
     /// Applies ops atomically.
@@ -204,7 +205,9 @@ impl AsyncDatabase {
         let body = serde_json::to_vec(batch).map_err(ClientError::bad_input)?;
         let path = self.router.path("batch?") + &options.batch_query()?;
         let call = Call::post(path, body, false);
-        self.send(&call).await.map(Written::without_foreign_dot)
+        self.send(&call, options.request.is_none())
+            .await
+            .map(Written::without_foreign_dot)
     }
 
     /// Applies independent ops: see [`crate::Database::write_many`].
@@ -216,10 +219,17 @@ impl AsyncDatabase {
         let options = &self.defaults.write(options);
         let writes = Mutex::new(Writes::new(ops, options)?);
         let pending = &writes;
-        let attempt = |url: String, timing| async move {
+        let attempt = |url: String, process: Option<HeaderValue>, timing| async move {
             let body = pending.lock().body();
             let ServerAttempt { server, result } = match body.map(|it| Call::post(url, it, false)) {
-                Ok(call) => self.router.fetch(Call { timing, ..call }).await,
+                Ok(call) => {
+                    let call = Call {
+                        process,
+                        timing,
+                        ..call
+                    };
+                    self.router.fetch(call).await
+                }
                 Err(error) => self.router.unsent(error),
             };
             let result = pending.lock().record(result.map(|(_, body)| body));
@@ -232,7 +242,8 @@ impl AsyncDatabase {
         let next_page = || writes.lock().next_page();
         while let Some(query) = next_page() {
             let url = self.router.path(&Url::new("write-many").query(&query));
-            let attempt = |timing| attempt(url.clone(), timing);
+            let process = self.router.name_process(true);
+            let attempt = |timing| attempt(url.clone(), process.clone(), timing);
             if self.router.retry(&url, true, attempt).await.is_err() {
                 break;
             }
@@ -319,9 +330,9 @@ impl AsyncDatabase {
                 path: self.key_url(key, &query),
                 header: options.header(),
                 body: Bytes::copy_from_slice(&value),
-                timing: Timing::default(),
+                ..Call::default()
             };
-            let written = self.send(&call).await;
+            let written = self.send(&call, options.request.is_none()).await;
             match swap.pause(written)? {
                 Some(pause) => tokio::time::sleep(pause).await,
                 None => return Ok(Some(value)),
@@ -437,13 +448,23 @@ impl AsyncDatabase {
             path: self.key_url(key, &options.query()),
             header: options.header(),
             body: Bytes::copy_from_slice(value.unwrap_or_default()),
-            timing: Timing::default(),
+            ..Call::default()
         };
-        self.send(&call).await.map(Written::without_foreign_dot)
+        self.send(&call, options.request.is_none())
+            .await
+            .map(Written::without_foreign_dot)
     }
 
-    /// Sends a write that has a request id, with retries.
-    pub(super) async fn send<T: DeserializeOwned>(&self, call: &Call) -> Result<T, ClientError> {
+    /// Sends a write that has a request id, with retries. `is_new` means that the id was never sent before.
+    pub(super) async fn send<T: DeserializeOwned>(
+        &self,
+        call: &Call,
+        is_new: bool,
+    ) -> Result<T, ClientError> {
+        let call = Call {
+            process: self.router.name_process(is_new),
+            ..call.clone()
+        };
         let attempt = |timing| self.attempt_write(call.timed(timing));
         let written = self.router.retry(&call.path, true, attempt).await;
         written.map_err(|error| error.of_write(&call.path))

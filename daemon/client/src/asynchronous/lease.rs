@@ -388,7 +388,8 @@ async fn renew(database: &AsyncDatabase, touch: Write, race: Race) -> Reply {
 }
 
 async fn send(database: &AsyncDatabase, write: Write) -> Reply {
-    database.send(&call(database, write)).await
+    let is_new = write.options.request.is_none();
+    database.send(&call(database, write), is_new).await
 }
 
 fn call(database: &AsyncDatabase, write: Write) -> Call {
@@ -397,6 +398,7 @@ fn call(database: &AsyncDatabase, write: Write) -> Call {
         method: write.method,
         path: database.key_url(&write.key, &write.options.query()),
         header: write.options.header(),
+        process: None,
         body: write.value.into(),
         timing: Timing::default(),
     }

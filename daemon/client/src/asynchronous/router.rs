@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use crdt::DatabaseName;
 use futures::future::join_all;
-use hyper::HeaderMap;
+use hyper::header::{HeaderMap, HeaderValue};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use tokio::time::{sleep, timeout};
@@ -89,6 +89,14 @@ impl Router {
     )]
     pub(super) fn server(&self) -> &Arc<Server> {
         &self.servers.all[self.current.get()]
+    }
+
+    /// As [`Client::name_process`].
+    pub(super) fn name_process(&self, is_new: bool) -> Option<HeaderValue> {
+        self.servers
+            .settings
+            .processes
+            .name(self.current.get(), is_new)
     }
 
     pub(super) fn fail_over(&self, failed: usize) {

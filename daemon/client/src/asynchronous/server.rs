@@ -27,6 +27,7 @@ use crate::delay::{NOT_AFTER, not_after, retry_age};
 use crate::fleet_id::FleetId;
 use crate::host::Host;
 use crate::limits::{CONNECT_TIMEOUT, PROBE_AFTER};
+use crate::process::{PROCESS, Processes};
 use crate::retry::Timing;
 use crate::socket::explain_handshake;
 use crate::transport::{Timeouts, judge_probe, probe_interval, probe_timeout};
@@ -67,6 +68,7 @@ pub(super) struct Call {
     pub(super) method: Method,
     pub(super) path: String,
     pub(super) header: Option<ExtraHeader>,
+    pub(super) process: Option<HeaderValue>,
     pub(super) body: Bytes,
     pub(super) timing: Timing,
 }
@@ -114,6 +116,7 @@ impl Call {
             method: Method::POST,
             path,
             header: Some(ExtraHeader::new("content-type", "application/json")),
+            process: None,
             body: json.into(),
             timing: Timing::default(),
         }
@@ -133,6 +136,7 @@ pub(super) struct Server {
     base: String,
     headers: HeaderMap,
     fleet: FleetId,
+    processes: Arc<Processes>,
     max_delay: Option<Duration>,
     tls: Option<TlsConnector>,
     idle: Mutex<Vec<IdleConnection>>,
@@ -176,6 +180,7 @@ impl Server {
             base: uri.path().trim_end_matches('/').to_owned(),
             headers,
             fleet: settings.fleet.clone(),
+            processes: Arc::clone(&settings.processes),
             max_delay: settings.max_delay,
             tls: tls.map_err(ClientError::bad_input)?.map(Into::into),
             idle: Mutex::default(),
@@ -231,6 +236,7 @@ impl Server {
             }
         };
         self.fleet.observe(&response);
+        self.processes.observe(self.index, response.headers());
         let status = response.status();
         let response = Response::new(response, connection, Arc::clone(self));
         if status.is_success() {
@@ -258,6 +264,9 @@ impl Server {
         request
             .headers_mut()
             .extend(call.timing.began.map(retry_age));
+        if let Some(process) = &call.process {
+            request.headers_mut().insert(PROCESS, process.clone());
+        }
         if let Some(ExtraHeader { name, value }) = &call.header {
             request.headers_mut().insert(*name, value.parse()?);
         }

@@ -92,14 +92,24 @@ impl Writer {
 
     /// A partitioned database refuses an atomic batch that spans entities, so that batch and all later ones are split. Splitting
     /// has no effect in a plain database, where the request then fails as before.
-    fn apply(&self, lines: &[u8], options: &WriteOptions) -> Result<(), ClientError> {
+    fn apply(
+        &self,
+        lines: &[u8],
+        options: &WriteOptions,
+        mut is_new: bool,
+    ) -> Result<(), ClientError> {
+        // Only the first call has a request id that was never sent.
+        let mut import = |is_split: bool| {
+            let writer = self.database.with_new_request(std::mem::take(&mut is_new));
+            writer.import_lines(lines, is_split, options)
+        };
         if self.splits.get() != Some(&true) {
-            let written = self.database.import_lines(lines, false, options);
+            let written = import(false);
             if !is_bad_request(&written) || !self.splits.get_or_init(|| self.server_splits()) {
                 return written.map(drop);
             }
         }
-        self.database.import_lines(lines, true, options).map(drop)
+        import(true).map(drop)
     }
 
     /// Releases without partitions refuse the parameter. An empty batch needs no more rights than the import, whereas listing
@@ -121,7 +131,7 @@ impl Writer {
         let lines = batch.to_lines()?;
         let mut attempts = 0;
         let mut maybe_written = false;
-        while let Err(mut error) = self.apply(&lines, &options) {
+        while let Err(mut error) = self.apply(&lines, &options, attempts == 0) {
             if maybe_written {
                 error = error.after_unknown();
             }

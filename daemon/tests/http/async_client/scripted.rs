@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use axum::Json;
-use axum::http::{StatusCode, Uri};
+use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use kvdb_client::api::BatchOp;
@@ -22,6 +22,7 @@ struct Server {
 
 struct Request {
     uri: Uri,
+    headers: HeaderMap,
     body: Bytes,
     reply: oneshot::Sender<Response>,
 }
@@ -31,11 +32,18 @@ impl Server {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}/proxy", listener.local_addr().unwrap());
         let (sender, requests) = mpsc::unbounded_channel();
-        let app = axum::Router::new().fallback(move |uri: Uri, body: Bytes| async move {
-            let (reply, response) = oneshot::channel();
-            drop(sender.send(Request { uri, body, reply }));
-            response.await.unwrap_or_default()
-        });
+        let app = axum::Router::new().fallback(
+            move |uri: Uri, headers: HeaderMap, body: Bytes| async move {
+                let (reply, response) = oneshot::channel();
+                drop(sender.send(Request {
+                    uri,
+                    headers,
+                    body,
+                    reply,
+                }));
+                response.await.unwrap_or_default()
+            },
+        );
         tokio::spawn(axum::serve(listener, app).into_future());
         Self { url, requests }
     }
@@ -64,6 +72,14 @@ impl Request {
         self.reply
             .send((status, Json(body)).into_response())
             .unwrap();
+    }
+
+    /// Confirms a put as this process, and returns the process that the put named.
+    fn confirm_as(self, process: &'static str) -> Option<String> {
+        let response = ([("kvdb-process", process)], Json(json!({"dot": "1"})));
+        self.reply.send(response.into_response()).unwrap();
+        let named = self.headers.get("kvdb-process")?;
+        Some(named.to_str().unwrap().to_owned())
     }
 
     fn results(self, results: &[Value]) {
@@ -153,6 +169,57 @@ fn write_leaves_a_frozen_server_with_its_id() {
         second.respond(StatusCode::OK, json!({"dot": "1"}));
         assert_eq!(put.await.unwrap().unwrap().dot.unwrap(), "1");
     });
+}
+
+async fn check_named_processes(is_blocking: bool) {
+    let mut first = Server::start().await;
+    let mut second = Server::start().await;
+    let client = Client::new([&first.url, &second.url]).unwrap();
+    let client = client.with_probe_timeout(None);
+    let database = open(&client);
+    // Returns the process that the put named at `server`, which responds as `process`.
+    let put = async |refusing: Option<&mut Server>,
+                     server: &mut Server,
+                     process: &'static str,
+                     request: Option<String>| {
+        let options = WriteOptions {
+            request,
+            ..WriteOptions::default()
+        };
+        let call = if is_blocking {
+            let database = client.database(&"d".parse().unwrap());
+            tokio::task::spawn_blocking(move || database.put(&key("/a"), b"v", &options))
+        } else {
+            let database = database.clone();
+            tokio::spawn(async move { database.put(&key("/a"), b"v", &options).await })
+        };
+        if let Some(refusing) = refusing {
+            let problem = json!(Problem::new(Code::NotReady, ""));
+            let attempt = refusing.expect("keys/a").await;
+            attempt.respond(StatusCode::SERVICE_UNAVAILABLE, problem);
+        }
+        let named = server.expect("keys/a").await.confirm_as(process);
+        call.await.unwrap().unwrap();
+        named
+    };
+    assert_eq!(put(None, &mut first, "a1", None).await, None);
+    assert_eq!(put(None, &mut first, "a1", None).await.unwrap(), "a1");
+    let supplied = Some("ab".repeat(16));
+    assert_eq!(put(None, &mut first, "a1", supplied).await.unwrap(), "none");
+    let failed_over = put(Some(&mut first), &mut second, "b1", None).await;
+    assert_eq!(failed_over.unwrap(), "a1");
+    assert_eq!(put(None, &mut second, "b2", None).await.unwrap(), "b1");
+    for _ in 0..100 {
+        assert_eq!(put(None, &mut second, "b2", None).await, None);
+    }
+    assert_eq!(put(None, &mut second, "b2", None).await.unwrap(), "b2");
+}
+
+#[test]
+fn all_attempts_of_a_write_name_one_steady_process() {
+    for is_blocking in [false, true] {
+        run(Box::pin(check_named_processes(is_blocking)));
+    }
 }
 
 #[test]

@@ -125,7 +125,7 @@ pub(super) async fn send(db: &AsyncDatabase, mut call: Call) -> Result<Written, 
     let began = Instant::now();
     let malformed = || ClientError::invalid(false, "a malformed result");
     let result = db
-        .send(&call)
+        .send(&call, call.timing.began.is_none())
         .await
         .map(crate::Written::without_foreign_dot)
         .and_then(|response| written(response).ok_or_else(malformed));
