@@ -1,6 +1,8 @@
 //! Delayed acknowledgements. A peer learns at once that the blocks it sent are durable, since a write may wait for that. Returned credit
 //! and other progress are batched for up to [`ACK_DELAY`], or [`WIDE_ACK_DELAY`] if the database has many peers.
 //!
+//! In a fleet, the holder that commits a write also tells the other holders at once that it is durable, since their watches wait for that.
+//!
 //! A selective node (see `spread`) acknowledges the blocks that a peer has neither written nor sent only in a *report*: once a minute, or
 //! when the peer requests one. The few peers that have chosen the node as a forwarder get a report within [`FORWARDER_REPORT_DELAY`].
 //!
@@ -8,7 +10,7 @@
 //! member on standby (see `source`), and those in which the replica names its own blocks. A member on standby responds to the replica's
 //! acknowledgement as soon as it has the named blocks. The replica thus decides when it learns that a quorum has its writes.
 
-use crdt::{Dot, ReplicaId, VersionVector};
+use crdt::{Block, Dot, ReplicaId, VersionVector};
 
 use super::round::raise_bounded;
 use crate::limits::replication::{
@@ -39,13 +41,21 @@ pub(super) struct PendingAck {
     pub(super) report_offset: Option<Moment>,
     /// The peer has asked this node to forward blocks.
     pub(super) is_forwarder: bool,
-    /// The peer wants a report as soon as any of these blocks is durable here.
+    /// The peer needs a report as soon as any of these blocks is durable here.
     requested: VersionVector,
 }
 
 impl PendingAck {
     pub(super) fn received(&mut self, dot: Dot) {
         self.awaited = Some(dot);
+    }
+
+    /// Records this node's new blocks, for which a watch at the peer may wait. The records of agreement cause no event.
+    pub(super) fn sealed(&mut self, blocks: &[Block]) {
+        let has_event = |block: &&Block| block.ops().iter().any(|op| !op.key.is_reserved());
+        if let Some(dot) = blocks.iter().rfind(has_event).map(Block::dot) {
+            self.requested.raise(dot.replica, dot.seq);
+        }
     }
 
     /// Records that the peer has relayed a block of another author, so that acknowledgements are prompt for a while.

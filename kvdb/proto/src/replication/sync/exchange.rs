@@ -9,7 +9,7 @@ use super::{
     BothSides, DatabaseId, Frame, Local, Locals, Misbehaviour, Moment, PeerId, Progress, Report,
     SessionId, SyncMachine,
 };
-use crate::access::Policy;
+use crate::access::{Access, LocalRole, Policy};
 use crate::limits::replication::{
     CATCH_UP_SYNC_GAP, MAX_FRAME_ENTRIES, MAX_IDLE_SYNC_GAP, MAX_QUESTIONS_PER_SECOND,
     MAX_SYNC_DELAY, MAX_SYNC_GAP, MIN_SYNC_GAP, PEERS_PER_SYNC_GAP, SYNC_GAP_PER_WRITER,
@@ -474,6 +474,11 @@ impl SyncMachine {
             return;
         };
         session.round.equal = false;
+        let is_between_members = self.access.rules.role == LocalRole::Full
+            && matches!(self.access.of(&session.peer), Access::Member);
+        if is_between_members && !session.sender.relay.is_wide {
+            session.ack.sealed(&progress.sealed);
+        }
         self.spreads.apply_feed(session, progress);
         session.sender.advance(local, progress, next, self.now);
         self.make_ready(id);

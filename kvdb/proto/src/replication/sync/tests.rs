@@ -6,6 +6,7 @@ mod catching_up;
 mod engine;
 mod floors;
 mod hostile;
+mod members;
 mod metered;
 mod ranges;
 mod repairs;
