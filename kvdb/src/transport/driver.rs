@@ -151,6 +151,7 @@ pub(crate) fn spawn_with<B: Backend, N: EventSource>(
         commands,
         streams,
         durable: durable.clone(),
+        chosen: Arc::default(),
         started: Instant::now(),
     };
     let (reports, stream_events) = mpsc::channel(EVENT_QUEUE);

@@ -208,6 +208,8 @@ pub struct NetHandle {
     pub(super) commands: mpsc::Sender<Command>,
     pub(super) streams: Streams,
     pub(crate) durable: broadcast::Sender<DatabaseId>,
+    /// Signalled when a peer turns out to have a chosen proposal. It is separate from `durable`, which would wake the fleet's driver.
+    pub(super) chosen: Arc<Notify>,
     /// The origin of the machine's clock.
     pub(super) started: Instant,
 }
@@ -384,6 +386,7 @@ impl NetHandle {
     pub(crate) fn assume_merged(&self, merged: MergedProposal) {
         if let Some(machine) = self.machine.upgrade() {
             machine.lock().assume_merged(merged);
+            self.chosen.notify_waiters();
         }
     }
 
@@ -616,6 +619,7 @@ impl NetHandle {
         // Subscribe first, so that no acknowledgement is missed.
         let mut changes = self.durable_changes();
         loop {
+            let chosen = self.chosen.notified();
             let Some(answer) = self.read(&ask) else {
                 return false;
             };
@@ -624,6 +628,7 @@ impl NetHandle {
             }
             tokio::select! {
                 () = changes.of(database) => {}
+                () = chosen => {}
                 () = self.commands.closed() => return false,
             }
         }

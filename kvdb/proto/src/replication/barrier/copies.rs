@@ -44,13 +44,11 @@ impl<R> NetMachine<R> {
         self.sync.durable(peer, database)
     }
 
-    /// The peers that have a block on disk, by their acks, excluding edge replicas.
+    /// The peers that have a block on disk, by their acks or within a chosen proposal, excluding edge replicas.
     #[must_use]
     pub fn held_by(&self, database: &DatabaseId, dot: &Dot) -> Vec<PeerId> {
         let holds = |peer: &&PeerId| {
-            self.sync
-                .durable(peer, database)
-                .is_some_and(|vv| vv.covers(dot) && self.access().counts_as_copy(peer))
+            self.sync.stores(peer, database, dot) && self.access().counts_as_copy(peer)
         };
         self.links.keys().filter(holds).copied().collect()
     }

@@ -14,7 +14,7 @@ use crate::replication::sync::peer_states::{PeerConnection, PeerStates};
 /// Movement within this time of a stream's opening may be only the start of its first frame.
 const STREAM_START: Moment = Moment::from_secs(3);
 
-/// A chosen proposal whose blocks a peer is known to have.
+/// A chosen proposal that a peer is known to have on disk.
 #[derive(Debug, Clone, Copy)]
 pub struct MergedProposal {
     /// The peer that has the blocks.
@@ -64,7 +64,8 @@ impl Sessions {
 }
 
 impl<R> NetMachine<R> {
-    /// Records that the peer has merged a block from a proposal, so that sync does not send the block again.
+    /// Records that the peer has merged a block from a proposal, so that sync does not send the block again, and [`Self::held_by`]
+    /// counts the peer.
     #[doc(hidden, alias = "internal")]
     pub fn assume_merged(&mut self, merged: MergedProposal) {
         self.sync

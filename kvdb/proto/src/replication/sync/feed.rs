@@ -299,13 +299,15 @@ impl SyncMachine {
         }
     }
 
-    /// Records that the peer has merged a block that it received outside sync. If the peer loses the block, the next round sends it.
+    /// Records that the peer has a chosen proposal on disk, and takes the blocks up to `dot` from there. If the peer loses those blocks,
+    /// the next round sends them.
     pub(crate) fn assume_merged(&mut self, peer: &PeerId, database: &DatabaseId, dot: Dot) {
         if let Some((id, local)) = self
             .session_id(peer, database)
             .zip(self.locals.get(database))
             && let Some(session) = self.sessions.get_mut(&id)
         {
+            session.chosen = Some(dot);
             raise_bounded(&mut session.sender.assumed, dot.replica, dot.seq, local);
             session.sender.relay.saw_other_source();
         }

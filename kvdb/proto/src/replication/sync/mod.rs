@@ -488,6 +488,12 @@ impl SyncMachine {
             .map(|session| &session.durable.entries)
     }
 
+    /// Whether the peer has a block on disk, either directly or within a chosen proposal, as far as the current session shows.
+    pub(crate) fn stores(&self, peer: &PeerId, database: &DatabaseId, dot: &Dot) -> bool {
+        self.session_of(peer, database)
+            .is_some_and(|session| session.stores(dot))
+    }
+
     /// Whether a peer has a database open. If the database is open locally too, this requires a session with the peer.
     #[must_use]
     pub fn has_open(&self, peer: &PeerId, database: &DatabaseId) -> bool {

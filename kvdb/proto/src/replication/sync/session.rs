@@ -69,6 +69,8 @@ pub(super) struct Session {
     pub(super) backfill: BackfillPhase,
     /// The blocks that the peer has acknowledged as durable.
     pub(super) durable: PeerVector,
+    /// The last block of the latest chosen proposal that the peer is known to have on disk.
+    pub(super) chosen: Option<Dot>,
     /// The blocks that the peer has listed or sent, durable or not.
     pub(super) reported: VersionVector,
     /// The blocks of an edge replica that have passed its grant, merged or not.
@@ -104,6 +106,7 @@ impl Session {
             offered_at: None,
             backfill: BackfillPhase::Over,
             durable: PeerVector::default(),
+            chosen: None,
             reported: VersionVector::default(),
             admitted: VersionVector::default(),
             carried: CarriedBlocks::default(),
@@ -122,6 +125,12 @@ impl Session {
         self.sender.knows_peer()
             || self.only_acknowledges
             || (self.duty == Duty::Standby && self.has_acknowledged)
+    }
+
+    /// Whether the peer has a block on disk, either directly or within a chosen proposal.
+    pub(super) fn stores(&self, dot: &Dot) -> bool {
+        let includes = |last: Dot| last.replica == dot.replica && last.seq >= dot.seq;
+        self.durable.entries.covers(dot) || self.chosen.is_some_and(includes)
     }
 
     /// Whether this node is a member on standby that acknowledges in response to an edge replica's acknowledgements; see `acks`.

@@ -33,3 +33,33 @@ fn members_learn_without_a_timer_that_a_write_is_on_its_authors_disk() {
         }
     }
 }
+
+#[test]
+fn chosen_proposal_counts_as_a_copy_of_its_blocks_until_the_session_ends() {
+    let db = database("d");
+    let mut world = fleet(db);
+    let voter = world.nodes[1].id;
+    let other = world.nodes[2].id;
+    let mut put = |n: usize| world.nodes[n].engine.put(db, "/k", b"v").dot();
+    let first = put(0);
+    let last = put(0);
+    let later = put(0);
+    let unrelated = put(2);
+
+    let machine = &mut world.nodes[0].machine;
+    assert!(!machine.stores(&voter, &db, &first));
+    machine.assume_merged(&voter, &db, last);
+    assert!(machine.stores(&voter, &db, &first));
+    assert!(machine.stores(&voter, &db, &last));
+    assert!(!machine.stores(&voter, &db, &later));
+    assert!(!machine.stores(&voter, &db, &unrelated));
+    assert!(!machine.stores(&other, &db, &last));
+
+    // The voter may return with another disk.
+    world.disconnect(0, 1);
+    world.nodes[1].engine.never_syncs = true;
+    world.connect(0, 1);
+    world.settle();
+    assert!(world.nodes[0].machine.has_open(&voter, &db));
+    assert!(!world.nodes[0].machine.stores(&voter, &db, &last));
+}
