@@ -183,8 +183,15 @@ fn log_window<V: View>(view: &V, after: u64, end: u64) -> Result<Vec<LogEntry>, 
 #[derive(Debug, Clone, Default)]
 pub struct RecentWriters {
     revision: u64,
-    /// The last log entry of each writer, newest first.
-    entries: Vec<LogEntry>,
+    /// Newest first.
+    entries: Vec<LastBlock>,
+}
+
+/// A writer's last block, and its place in the log.
+#[derive(Debug, Clone, Copy)]
+struct LastBlock {
+    revision: u64,
+    dot: Dot,
 }
 
 impl RecentWriters {
@@ -211,25 +218,49 @@ impl RecentWriters {
         })
     }
 
+    /// As [`Self::cursor`], but without reading the log. Returns `None` unless the token names the only block since the previous call.
+    #[doc(hidden, alias = "internal")]
+    pub fn next_cursor(&mut self, token: WatchToken) -> Option<WatchCursor> {
+        let revision = token.revision();
+        let is_next = token.seen.is_none() && revision.checked_sub(1) == Some(self.revision);
+        let dot = token.dot().filter(|_| is_next)?;
+        self.record(LastBlock { revision, dot });
+        let mut at = self.move_to(revision);
+        at.retain(|other| *other != dot);
+        Some(WatchCursor { at, ..token.into() })
+    }
+
     fn advance<V: View>(&mut self, revision: u64, view: &V) -> Result<Vec<Dot>, ReadError> {
         if revision < self.revision {
             *self = Self::default();
         }
         for entry in log_window(view, self.revision, revision)? {
             if entry.names_block() {
-                self.entries
-                    .retain(|known| known.dot.replica != entry.dot.replica);
-                self.entries.insert(0, entry);
-                self.entries.truncate(MAX_CURSOR_WRITERS);
+                self.record(LastBlock {
+                    revision: entry.revision,
+                    dot: entry.dot,
+                });
             } else {
                 // A snapshot may have advanced any writer.
                 self.entries.clear();
             }
         }
+        Ok(self.move_to(revision))
+    }
+
+    fn record(&mut self, block: LastBlock) {
+        self.entries
+            .retain(|known| known.dot.replica != block.dot.replica);
+        self.entries.insert(0, block);
+        self.entries.truncate(MAX_CURSOR_WRITERS);
+    }
+
+    /// Forgets the writers that are no longer recent at this revision, and returns the last blocks of the others.
+    fn move_to(&mut self, revision: u64) -> Vec<Dot> {
         self.revision = revision;
         self.entries
             .retain(|entry| revision - entry.revision < WATCH_CURSOR_WINDOW);
-        Ok(self.entries.iter().map(|entry| entry.dot).collect())
+        self.entries.iter().map(|entry| entry.dot).collect()
     }
 }
 

@@ -718,6 +718,26 @@ fn cursor_resumes_from_any_event_on_a_replica_with_another_merge_order() {
 }
 
 #[test]
+fn cursor_of_the_next_block_needs_no_log() {
+    let mut node = Node::new(1);
+    let mut writers = cursor::RecentWriters::default();
+    for seed in 10..40 {
+        node.receive(Node::new(seed).put(&format!("/{seed}"), "v"));
+        let token = node.position().token().unwrap();
+        assert_eq!(writers.next_cursor(token), Some(node.cursor(token)));
+
+        node.put("/own", "v");
+        let token = node.position().token().unwrap();
+        assert_eq!(writers.next_cursor(token), Some(node.cursor(token)));
+    }
+
+    node.put("/skipped", "v");
+    node.put("/last", "v");
+    let token = node.position().token().unwrap();
+    assert_eq!(writers.next_cursor(token), None);
+}
+
+#[test]
 fn cursor_is_refused_until_the_replica_has_every_reported_value() {
     let mut first = Node::new(1);
     let mut second = Node::new(2);

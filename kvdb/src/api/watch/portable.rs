@@ -55,18 +55,9 @@ impl WatchCursors {
         if let Some(last) = self.last.as_ref().filter(|last| last.token() == token) {
             return last.clone();
         }
-        let database = self.database.clone();
-        let mut writers = std::mem::take(&mut self.writers);
-        let read = crate::task::spawn_blocking(move || {
-            (
-                database.with_view(|view| writers.cursor(token, view)),
-                writers,
-            )
-        });
-        let Ok((Ok(cursor), writers)) = read.await else {
+        let Some(cursor) = self.cursor(token).await else {
             return token.into();
         };
-        self.writers = writers;
         let same_position = self
             .last
             .as_ref()
@@ -86,6 +77,26 @@ impl WatchCursors {
             self.replication = self.replicate(&cursor).await;
         }
         self.last.insert(cursor).clone()
+    }
+
+    /// Reads the log only if necessary, because the switch to a blocking thread and back delays the event.
+    async fn cursor(&mut self, token: WatchToken) -> Option<WatchCursor> {
+        if let Some(cursor) = self.writers.next_cursor(token) {
+            return Some(cursor);
+        }
+        let database = self.database.clone();
+        let mut writers = std::mem::take(&mut self.writers);
+        let read = crate::task::spawn_blocking(move || {
+            (
+                database.with_view(|view| writers.cursor(token, view)),
+                writers,
+            )
+        });
+        let Ok((Ok(cursor), writers)) = read.await else {
+            return None;
+        };
+        self.writers = writers;
+        Some(cursor)
     }
 
     async fn replicate(&self, cursor: &WatchCursor) -> Replication {
