@@ -10,6 +10,7 @@
 //! have already used the writer's next seqs.
 
 pub(crate) mod outbid;
+pub(crate) mod proposed;
 
 use bytes::{Buf as _, Bytes};
 use smallvec::SmallVec;
@@ -81,6 +82,17 @@ impl Record {
             payload,
         })
     }
+
+    /// The record of a block that writes nothing else.
+    fn stored_by(block: &Block) -> Option<Self> {
+        match block.ops() {
+            [op] if op.key.is_reserved() => match &op.change {
+                Change::Put { value, .. } => Self::decode(block.dot(), value.clone()),
+                Change::Tombstone => None,
+            },
+            _ => None,
+        }
+    }
 }
 
 /// The records of a database, ascending by ballot and seq.
@@ -119,12 +131,16 @@ fn last_proposal(database: DatabaseId, records: &[Record]) -> Option<(Dot, Vec<B
     };
     let mut blocks = Vec::new();
     while payload.has_remaining() {
-        let len = usize::try_from(payload.try_get_u32().ok()?).ok()?;
-        let bytes = (len <= payload.len()).then(|| payload.split_to(len))?;
-        let block = Block::from_store(bytes).ok();
+        let block = Block::from_store(take_block(&mut payload)?).ok();
         blocks.push(block.filter(|block| block.database() == database)?);
     }
     Some((last.dot, blocks))
+}
+
+/// Removes the first block from a proposal's payload.
+fn take_block(payload: &mut Bytes) -> Option<Bytes> {
+    let len = usize::try_from(payload.try_get_u32().ok()?).ok()?;
+    (len <= payload.len()).then(|| payload.split_to(len))
 }
 
 /// The promises and proposals in one snapshot of a database.

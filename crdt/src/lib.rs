@@ -20,6 +20,7 @@ mod util;
 #[doc(hidden)]
 pub mod internal {
     pub use crate::ballots::outbid::{has_outbid_proposal, is_lost_proposal};
+    pub use crate::ballots::proposed::ProposedBlocks;
     pub use crate::codec::block::predict_successor;
     pub use crate::data::prefixes::AddOnly;
     pub use crate::edge::add_only::needs_quorum_check;

@@ -112,7 +112,7 @@ impl World {
             Output::Link(peer, epoch) => self.link(id, peer, epoch),
             Output::Unlink(peer) => self.unlink(id, peer),
             Output::Send(peer, frame) => {
-                if let Some(process) = self.process(id) {
+                if let Some(process) = self.process_mut(id) {
                     let frame = process.machine.outgoing(&peer, frame);
                     self.send(id, peer, frame);
                 }

@@ -280,6 +280,12 @@ impl World {
         if matches!(frame, AnyFrame::Packed(_)) {
             self.count("frames_packed");
         }
+        if matches!(
+            frame,
+            AnyFrame::CatchUp(_, catch_up::CatchUpFrame::Chosen(_))
+        ) {
+            self.count("frames_chosen");
+        }
         match &frame {
             AnyFrame::Sync(Frame::Blocks { database, blocks })
             | AnyFrame::Packed(Frame::Blocks { database, blocks }) => {

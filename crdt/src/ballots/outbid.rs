@@ -1,7 +1,7 @@
 //! Finds proposals that a higher ballot has outbid. They contain users' values until a later proposal replaces them.
 
 use super::{Ballots, Record};
-use crate::data::{Block, Change, DatabaseId, Key, Sibling, Stamp};
+use crate::data::{Block, DatabaseId, Key, Sibling, Stamp};
 use crate::edge::reissue::manifest::Manifest;
 use crate::interface::View;
 
@@ -23,13 +23,7 @@ impl Ballots {
 pub fn is_lost_proposal<V: View>(block: &Block, view: &V) -> Result<bool, V::Error> {
     let dot = block.dot();
     // A writer's first block is a promise or a manifest.
-    let record = match block.ops() {
-        [op] if op.key.is_reserved() && dot.seq > 1 => match &op.change {
-            Change::Put { value, .. } => Record::decode(dot, value.clone()),
-            Change::Tombstone => None,
-        },
-        _ => None,
-    };
+    let record = Record::stored_by(block).filter(|_| dot.seq > 1);
     let Some(record) = record.filter(|it| !it.payload.is_empty()) else {
         return Ok(false);
     };

@@ -193,6 +193,17 @@ impl Machine {
         assert!(result.status.success(), "{result:?}");
     }
 
+    /// Puts random text values in one atomic batch, on which a fleet agrees.
+    pub(super) fn batch(&self, keys: impl Iterator<Item = String>, value_bytes: usize) {
+        let line = |key| {
+            let value = digits(value_bytes);
+            format!(r#"{{"put":"{key}","value":"{value}"}}"#) + "\n"
+        };
+        let lines: String = keys.map(line).collect();
+        let result = output(&mut self.node.cli(&["batch"]), lines);
+        assert!(result.status.success(), "{result:?}");
+    }
+
     /// Puts random text values one after another, each with a request id, as the clients do.
     pub(super) fn put_each(&self, keys: impl Iterator<Item = String>, value_bytes: usize) {
         let url = self.node.url();

@@ -93,6 +93,28 @@ fn new_replica_does_not_download_overwritten_values() {
     assert_at_most("one value of 20 kB, put 300 times", bytes, 200_000);
 }
 
+#[test]
+#[ignore = "needs root for network namespaces"]
+fn connected_replica_receives_a_members_batches_once() {
+    const COUNT: usize = 2_000;
+    const BATCH: usize = 100;
+    let lan = Lan::new();
+    let members: [Machine; 3] = lan.fleet();
+    let mut replica = lan.machine();
+    replica.join(&members[0], "--replica default");
+    replica.wait_equal(&members[0]);
+    let received = || replica.bytes_when_idle() - replica.bytes_sent();
+    let before = received();
+    for first in (0..COUNT).step_by(BATCH) {
+        members[0].batch(keys("/batch", first..first + BATCH), VALUE_BYTES);
+    }
+    replica.wait_equal(&members[0]);
+    let bytes = received() - before;
+    let payload = (COUNT * ("/batch/000000".len() + VALUE_BYTES)) as u64;
+    assert!(bytes > payload, "{bytes} bytes");
+    assert_at_most("2,000 keys in batches", bytes, payload * 3 / 2);
+}
+
 #[derive(Debug, Clone, Copy)]
 enum Interruption {
     KillReceiver,

@@ -155,7 +155,7 @@ fn idle_till_uses_under_300_kb_an_hour_and_still_hears_of_changes() {
 
 #[test]
 #[ignore = "needs root for network namespaces"]
-fn data_crosses_the_link_once_and_an_agreed_batch_at_most_twice() {
+fn data_crosses_the_link_once() {
     let mut chain = Chain::new();
     let office = 0;
     let mut ratios = Vec::new();
@@ -177,11 +177,8 @@ fn data_crosses_the_link_once_and_an_agreed_batch_at_most_twice() {
         load(&chain.till, "/up", 1_000);
         sh(&chain.till, "wait --wait 1m");
     });
-    ratios.extend([down, up].map(|it| it * 100 / payload));
-    // The log has an agreed batch twice: in its proposal, and as the chosen block.
-    let agreed = agreed * 100 / payload;
-    println!("{ratios:?} percent of the payload, and {agreed} if agreed");
-    assert!((100..=240).contains(&agreed), "{agreed} percent");
+    ratios.extend([down, agreed, up].map(|it| it * 100 / payload));
+    println!("{ratios:?} percent of the payload");
     assert!(
         ratios.iter().all(|it| (100..=130).contains(it)),
         "{ratios:?} percent of the payload"

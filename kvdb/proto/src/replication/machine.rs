@@ -736,9 +736,9 @@ impl<R> NetMachine<R> {
         recycle(&mut self.out, drained);
     }
 
-    /// Chooses the encoding of [`Output::Send`].
+    /// Chooses the encoding of [`Output::Send`]. The driver calls it once for each of those outputs, in their order.
     #[doc(hidden, alias = "internal")]
-    pub fn outgoing(&self, peer: &PeerId, frame: Frame) -> AnyFrame {
+    pub fn outgoing(&mut self, peer: &PeerId, frame: Frame) -> AnyFrame {
         self.sync.outgoing(peer, frame)
     }
 }

@@ -1,4 +1,4 @@
-//! Catch-up frames, kinds 24 to 33. A node sends them only if both `Hello` frames have the feature flag with value 8.
+//! Catch-up frames, kinds 24 to 33, and 44. A node sends them only if both `Hello` frames have the feature flag with value 8.
 //!
 //! Each is `[kind, database id, …]`, followed by its items as a CBOR sequence.
 //!
@@ -14,6 +14,7 @@
 //! | 31 piece | the writer, seq and length of a block, offset, bytes | |
 //! | 32 held | the bytes of that block that the receiver has, plus 1; 0 if it has no room | |
 //! | 33 release | a time in milliseconds | |
+//! | 44 chosen | the writer and seq of a block that the receiver takes from the latest proposal; also needs the flag with value 512 | |
 //!
 //! A span is two positions. Each is the length of the prefix that it shares with the one before, and the remaining bytes.
 
@@ -33,6 +34,7 @@ use crate::codec::{self, Decoded, Field, Messages as _, OneOf, Standard, invalid
 use crate::limits::replication::{MAX_ASKED_BYTES, MAX_ASKED_ITEMS, MAX_SNAPSHOT_HEAD_BYTES};
 
 const KINDS: std::ops::RangeInclusive<u64> = 24..=33;
+const CHOSEN_KIND: u64 = 44;
 /// Maximum items in a decoded response, which bounds its memory. A sender counts each item as at least 8 bytes of a 128 KiB frame.
 const MAX_RESPONSE_ITEMS: usize = 1 << 15;
 
@@ -82,6 +84,8 @@ pub enum CatchUpFrame {
     Held(Option<usize>),
     /// An edge replica has no renewal to send for a value that expired by this time.
     Release(WallTime),
+    /// Stands for a frame with this block, which is the next one of the latest proposal that the session has carried.
+    Chosen(Dot),
     /// A frame by which a node in a large group chooses which blocks its peer sends it.
     Spread(SpreadFrame),
     /// A frame by which a new read-only subscriber fetches history.
@@ -116,7 +120,7 @@ impl AnyFrame {
             return packed::read(&mut input).map(Self::Packed);
         }
         let ranges = [KINDS, spread::KINDS, backfill::KINDS];
-        if !ranges.iter().any(|it| it.contains(&kind)) {
+        if kind != CHOSEN_KIND && !ranges.iter().any(|it| it.contains(&kind)) {
             return Frame::decode(body).map(Self::Sync);
         }
         if body.len() > MAX_BYTES && kind != backfill::BLOCKS_KIND {
@@ -190,6 +194,7 @@ impl CatchUpFrame {
             Self::Piece(..) => (31, 5),
             Self::Held(_) => (32, 1),
             Self::Release(_) => (33, 1),
+            Self::Chosen(_) => (CHOSEN_KIND, 2),
             Self::Spread(frame) => frame.shape(),
             Self::Backfill(frame) => frame.shape(),
         }
@@ -197,7 +202,7 @@ impl CatchUpFrame {
 
     fn write(&self, out: &mut Writer) {
         match self {
-            Self::Offer(dot) => _ = out.bytes(&dot.replica.0).uint(dot.seq),
+            Self::Offer(dot) | Self::Chosen(dot) => _ = out.bytes(&dot.replica.0).uint(dot.seq),
             Self::Decline => {}
             Self::Spread(frame) => frame.write(out),
             Self::Backfill(frame) => frame.write(out),
@@ -239,6 +244,7 @@ impl CatchUpFrame {
                 ));
             }
             33 => return Ok(Self::Release(WallTime(input.uint("a time")?))),
+            CHOSEN_KIND => return Ok(Self::Chosen(dot(input)?)),
             _ if spread::KINDS.contains(&kind) => {
                 return SpreadFrame::read(kind, input).map(Self::Spread);
             }

@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use crdt::mutation::Defect;
 
 use super::round::raise_bounded;
+use super::sender::NextFrame;
 use super::session::Lag;
 use super::{
     Block, DatabaseId, Delivery, Dot, Duty, Frame, Local, LogChunk, Misbehaviour, Mutation, Output,
@@ -80,7 +81,7 @@ impl SyncMachine {
         };
         let is_held = |dot: &Dot| session.pulls && self.holds.is_held(&database, dot);
         let needed_snapshot = session.sender.needs_snapshot();
-        let blocks = session.sender.next_frame(is_held);
+        let NextFrame { blocks, reference } = session.sender.next_frame(is_held);
         let paces = session.pulls && session.ack.is_throttled(self.now);
         if session.sender.needs_snapshot() && !needed_snapshot {
             self.schedule_round(id, self.now);
@@ -92,9 +93,14 @@ impl SyncMachine {
             if self.refuse_outdated(peer, || blocks.iter().any(is_new)) {
                 return false;
             }
+            let reference = reference.and_then(|dot| Some((dot, blocks.first()?.clone())));
             let frame = Frame::Blocks { database, blocks };
             if let Some(peer) = self.peers.get_mut(&peer) {
-                peer.queued += frame.size_hint();
+                match reference {
+                    // The driver reports only written blocks, so a dot must not count as queued.
+                    Some((dot, block)) => peer.references.push(dot, block),
+                    None => peer.queued += frame.size_hint(),
+                }
             }
             self.send(peer, frame);
             if !paces {
@@ -234,6 +240,9 @@ impl SyncMachine {
                 wrong = Some(Misbehaviour::Credit);
             }
             bytes += len;
+            if let Some(proposed) = &mut session.proposed {
+                proposed.observe(block);
+            }
             // A peer sends only merged blocks, so it also has this writer's earlier ones.
             let Dot { replica, seq } = block.dot();
             session.ack.received(block.dot());

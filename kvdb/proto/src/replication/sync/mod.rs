@@ -12,6 +12,7 @@ mod acks;
 mod admission;
 mod carried;
 pub(super) mod catch_up;
+mod chosen;
 pub(crate) mod contacts;
 mod credit;
 pub(crate) mod edge;

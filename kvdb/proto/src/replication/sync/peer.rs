@@ -2,7 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crdt::internal::ProposedBlocks;
+
 use super::catch_up::backfill::BackfillPhase;
+use super::chosen::References;
 use super::offers::InterruptedOffers;
 use super::session::Lag;
 use super::slow_links::Movement;
@@ -35,6 +38,7 @@ const READS_PACKED: u64 = 32;
 const READS_LINKS: u64 = 64;
 pub(super) const SPREADS: u64 = 128;
 const BACKFILLS: u64 = 256;
+pub(super) const READS_CHOSEN: u64 = 512;
 
 /// The stream with one peer.
 #[derive(Debug, Default)]
@@ -67,6 +71,7 @@ pub(super) struct Peer {
     pub(super) turn: Option<DatabaseId>,
     /// Bytes of frames passed to the driver and not yet written.
     pub(super) queued: usize,
+    pub(super) references: References,
 }
 
 impl Peer {
@@ -126,7 +131,7 @@ impl SyncMachine {
         // callers that wait for acknowledgements.
         let is_metered = standby != 0 && rows != 0;
         let metered = if is_metered {
-            PACES_ACKS | READS_PACKED
+            PACES_ACKS | READS_PACKED | READS_CHOSEN
         } else {
             0
         };
@@ -167,9 +172,15 @@ impl SyncMachine {
     }
 
     /// Chooses the encoding of [`Output::Send`].
-    pub(crate) fn outgoing(&self, to: &PeerId, frame: Frame) -> AnyFrame {
+    pub(crate) fn outgoing(&mut self, to: &PeerId, frame: Frame) -> AnyFrame {
+        let Some(peer) = self.peers.get_mut(to) else {
+            return AnyFrame::Sync(frame);
+        };
+        if let Some(chosen) = peer.references.replace(&frame) {
+            return chosen;
+        }
         let has_several_blocks = matches!(&frame, Frame::Blocks { blocks, .. } if blocks.len() > 1);
-        if has_several_blocks && self.peers.get(to).is_some_and(|it| it.shares(READS_PACKED)) {
+        if has_several_blocks && peer.shares(READS_PACKED) {
             AnyFrame::Packed(frame)
         } else {
             AnyFrame::Sync(frame)
@@ -494,6 +505,12 @@ impl SyncMachine {
             session.backfill = BackfillPhase::Unasked;
         }
         session.sender.unreadable = (!peer.shares(READS_LINKS)).then(VersionVector::default);
+        let proposed = peer.shares(READS_CHOSEN).then(ProposedBlocks::default);
+        if session.pulls {
+            session.proposed = proposed;
+        } else if agrees(OFFERS_STANDBY, WANTS_STANDBY) {
+            session.sender.proposed = proposed;
+        }
         session.began_after = self.contacts.time;
         let is_standby = session.pulls || agrees(OFFERS_STANDBY, WANTS_STANDBY);
         let pulls = session.pulls;

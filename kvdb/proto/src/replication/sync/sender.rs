@@ -3,12 +3,14 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use crdt::internal::ProposedBlocks;
 use crdt::internal::links::links_values;
 use crdt::mutation::{Mutation, active};
 use crdt::{Block, Dot, ReplicaId, VersionVector};
 
 use super::ReadFrom;
 use super::catch_up::Resume;
+use super::chosen::MIN_SPLIT_BYTES;
 use super::credit::SendWindow;
 use super::relay::Relay;
 use crate::engine::types::{LogChunk, Progress};
@@ -24,6 +26,14 @@ use crate::wire::spread::Feed;
 struct QueuedBlock {
     dot: Dot,
     bytes: Bytes,
+}
+
+/// The blocks of one frame.
+#[derive(Debug, Default)]
+pub(super) struct NextFrame {
+    pub(super) blocks: Vec<Bytes>,
+    /// Set if the only block goes as this dot; see `chosen`.
+    pub(super) reference: Option<Dot>,
 }
 
 #[derive(Debug, Default)]
@@ -57,6 +67,8 @@ pub(super) struct Sender {
     /// Set if the peer cannot read blocks of version 3: each writer's latest such block that it should have been sent. Those blocks are
     /// reported to the peer as compacted, so that it requests a snapshot.
     pub(super) unreadable: Option<VersionVector>,
+    /// Set if the peer is an edge replica that takes chosen blocks from their proposal; see `chosen`.
+    pub(super) proposed: Option<ProposedBlocks>,
 }
 
 /// Whether the peer was offered rows instead of blocks.
@@ -355,26 +367,40 @@ impl Sender {
     }
 
     /// Takes as many queued blocks as one frame and the credit allow, up to the first that is held.
-    pub(super) fn next_frame(&mut self, is_held: impl Fn(&Dot) -> bool) -> Vec<Bytes> {
+    pub(super) fn next_frame(&mut self, is_held: impl Fn(&Dot) -> bool) -> NextFrame {
         let mut blocks = Vec::new();
+        let mut reference = None;
         let mut frame_bytes = 0;
         self.skip_unwanted();
         while let Some(QueuedBlock { dot, bytes }) =
             self.queue.front().filter(|_| !self.is_withholding())
         {
             frame_bytes += bytes.len();
-            let full = blocks.len() >= MAX_FRAME_BLOCKS || frame_bytes > BLOCKS_FRAME_BYTES;
+            let proposed = self.proposed.as_ref().and_then(ProposedBlocks::first);
+            let is_proposed = proposed.as_ref() == Some(bytes);
+            let full = blocks.len() >= MAX_FRAME_BLOCKS
+                || frame_bytes > BLOCKS_FRAME_BYTES
+                || reference.is_some()
+                || (is_proposed && bytes.len() >= MIN_SPLIT_BYTES);
             if is_held(dot)
                 || (full && !blocks.is_empty())
                 || !self.window.try_send(*dot, bytes.len() as u64)
             {
                 break;
             }
+            if is_proposed && blocks.is_empty() {
+                reference = Some(*dot);
+            }
+            if let Some(proposed) = &mut self.proposed
+                && let Ok(block) = Block::from_store(bytes.clone())
+            {
+                proposed.observe(&block);
+            }
             self.assumed.raise(dot.replica, dot.seq);
             blocks.extend(self.queue.pop_front().map(|it| it.bytes));
             self.skip_unwanted();
         }
-        blocks
+        NextFrame { blocks, reference }
     }
 
     /// How many bytes to read from the log, if a read is needed.

@@ -1,5 +1,6 @@
 //! Sync state for one database and one peer.
 
+use crdt::internal::ProposedBlocks;
 use crdt::{DatabaseId, Dot, ReplicaId, VersionVector, WallTime};
 use libp2p_identity::PeerId;
 
@@ -71,6 +72,8 @@ pub(super) struct Session {
     pub(super) durable: PeerVector,
     /// The last block of the latest chosen proposal that the peer is known to have on disk.
     pub(super) chosen: Option<Dot>,
+    /// On an edge replica, the blocks that this member may send as dots; see `chosen`.
+    pub(super) proposed: Option<ProposedBlocks>,
     /// The blocks that the peer has listed or sent, durable or not.
     pub(super) reported: VersionVector,
     /// The blocks of an edge replica that have passed its grant, merged or not.
@@ -107,6 +110,7 @@ impl Session {
             backfill: BackfillPhase::Over,
             durable: PeerVector::default(),
             chosen: None,
+            proposed: None,
             reported: VersionVector::default(),
             admitted: VersionVector::default(),
             carried: CarriedBlocks::default(),

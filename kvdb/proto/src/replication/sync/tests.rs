@@ -3,6 +3,7 @@
 mod access;
 mod admission;
 mod catching_up;
+mod chosen;
 mod engine;
 mod floors;
 mod hostile;

@@ -336,6 +336,7 @@ impl SyncMachine {
             CatchUpFrame::Piece(dot, len, offset, piece) => {
                 return self.piece_received(client, dot, len, offset, &piece);
             }
+            CatchUpFrame::Chosen(dot) => return self.chosen(id, peer, database, dot),
             CatchUpFrame::Held(offset) => return self.piece_held(id, offset),
             CatchUpFrame::Release(time) => {
                 return self.contacts.released(peer, database, time, &self.access);
