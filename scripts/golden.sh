@@ -29,7 +29,7 @@
 # `demo` and `quorum` have data of format version 2: touched values, and in the fleet also ballots and a block without ops.
 # `events` has four partitions, which need format version 3. Format version 4 has the fleet's voters, the replicas' records, and blocks
 # that omit their large values, of which /overwritten has left its row. Format version 6 has the groups' cutoffs and revocations.
-# From protocol level 7, the fleet's `demo` and `quorum` have settled a retry of each key below /settled.
+# At protocol level 7, the fleet's `demo` and `quorum` have settled a retry of each key below /settled.
 #
 # Needs a C compiler. The fixtures contain private keys and tokens. Never use them outside tests.
 # KVDB_GOLDEN_PORT is the first of the twenty loopback ports used (7300); the test expects the default.
@@ -120,7 +120,7 @@ fill() {
   at "$node" counter add /counter 7
 } >/dev/null
 
-# Leaves one settlement of each kind: with an agreed delete, with the record of a plain put, and with a touch.
+# Under 0.7.0, leaves one settlement of each kind: with an agreed delete, with the record of a plain put, and with a touch.
 settle_retries() {
   local node=$1 attempt
   local -x KVDB_DB=$2
