@@ -145,7 +145,7 @@ fn repair(args: &VerifyArgs) -> Result<(), Failure> {
         None => "repaired",
     };
     print(format!(
-        "database {name} {state} from {from}; values of {} keys that went were saved to {}",
+        "database {name} {state} from {from}; the previous values of {} keys were saved to {}",
         done.saved_keys, done.saved_to
     ))
 }
