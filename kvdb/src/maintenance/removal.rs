@@ -1,4 +1,4 @@
-//! Frees the space of replaced rows and values, trims the trash, and merges small files, in the background.
+//! Frees the space of replaced rows and values, trims the trash, merges small files and locates corruption, in the background.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,7 +38,21 @@ pub(crate) async fn run(shards: Arc<Shards>) {
         repeat(&shards, REMOVAL_INTERVAL, grown_trash),
         repeat(&shards, COMPACT_INTERVAL, garbage),
         repeat(&shards, MERGE_INTERVAL, RocksStore::merge_small_files),
+        locate_corruption(&shards),
     );
+}
+
+/// Finds the databases that a failed compaction could not read. The store refuses writes by then, but still reads.
+async fn locate_corruption(shards: &Shards) {
+    loop {
+        for shard in shards.all().iter().map(Arc::clone) {
+            let locate = move || shard.read(RocksStore::locate_corruption);
+            if let Err(error) = super::blocking(locate).await {
+                tracing::debug!(%error, "cannot locate the corruption; will retry");
+            }
+        }
+        crate::idle::pause(REMOVAL_INTERVAL).await;
+    }
 }
 
 /// Runs a job periodically on every writable store.

@@ -146,13 +146,15 @@ impl Shards {
             if without_inodes.contains(&status.directory.as_path()) {
                 continue;
             }
+            let is_corrupt = |cause: &String| cause.contains("Corruption");
+            let remedy = if status.poisoned.as_ref().is_some_and(is_corrupt) {
+                "check the disk, restart, and repair each database that is reported as corrupt; if this recurs, replace the node"
+            } else {
+                "free disk space, or check the disk and restart"
+            };
             let faults = [
                 ("open", status.unavailable, "mount it and restart"),
-                (
-                    "write to",
-                    status.poisoned,
-                    "free disk space, or check the disk and restart",
-                ),
+                ("write to", status.poisoned, remedy),
                 (
                     "read",
                     status.failing,

@@ -1,42 +1,55 @@
-//! Remembers the databases in which a read or a verification has found corruption.
+//! Remembers the databases in which the store has found corruption.
 //!
-//! A finding belongs to one row number, so it is cleared when a repair replaces the rows or the copy is removed. Findings are also saved in
+//! A finding belongs to one value number, so it is cleared when a repair replaces the copy or the copy is removed. Findings are also saved in
 //! a file, because corruption survives a restart and is copied into backups.
+//!
+//! A failed compaction names no database. Its finding is *unlocated* until a scan of all copies has replaced it with theirs.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use crdt::DatabaseId;
 use kvdb_proto::format::layout::{Family, number_range};
 use parking_lot::Mutex;
 
+use super::reclaim::key_range;
+use super::removal::{FAMILIES, number_of};
 use super::{RocksStore, StoreError};
 
-/// The file has one line per finding: the row number, a space and the cause. It does not exist in a store without findings.
+/// The file has one line per finding: the value number or `*`, a space and the cause. It does not exist in a store without findings.
 pub(crate) const CORRUPTION_FILE: &str = "kvdb.corrupt";
+
+/// Where corruption was found.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Place {
+    Unlocated,
+    /// The copy with this value number.
+    Copy(u32),
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Corruption {
-    /// The first cause found for each row number.
-    causes: Mutex<BTreeMap<u32, String>>,
+    /// The first cause found in each place.
+    causes: Mutex<BTreeMap<Place, String>>,
     /// `None` in a read-only store. Locked while the file is written, so that readers of `causes` do not wait for the disk.
     directory: Mutex<Option<PathBuf>>,
 }
 
 impl Corruption {
-    pub(super) fn record(&self, rows: u32, cause: &impl ToString) {
+    pub(super) fn record(&self, place: Place, cause: &impl ToString) {
         let mut causes = self.causes.lock();
-        if let Entry::Vacant(entry) = causes.entry(rows) {
+        if let Entry::Vacant(entry) = causes.entry(place) {
             entry.insert(cause.to_string().replace('\n', " "));
             drop(causes);
             self.save();
         }
     }
 
-    pub(super) fn clear(&self, rows: u32) {
-        let removed = self.causes.lock().remove(&rows);
+    pub(super) fn clear(&self, place: Place) {
+        let removed = self.causes.lock().remove(&place);
         if removed.is_some() {
             self.save();
         }
@@ -50,9 +63,20 @@ impl Corruption {
         }
     }
 
+    fn has(&self, place: Place) -> bool {
+        self.causes.lock().contains_key(&place)
+    }
+
+    fn text(&self) -> String {
+        let line = |(place, cause): (&Place, &String)| match place {
+            Place::Unlocated => format!("* {cause}\n"),
+            Place::Copy(values) => format!("{values} {cause}\n"),
+        };
+        self.causes.lock().iter().map(line).collect()
+    }
+
     fn write(&self, directory: &Path) -> io::Result<()> {
-        let line = |(rows, cause): (&u32, &String)| format!("{rows} {cause}\n");
-        let text: String = self.causes.lock().iter().map(line).collect();
+        let text = self.text();
         let path = directory.join(CORRUPTION_FILE);
         if !text.is_empty() {
             crate::fs::write_synced(directory, &path, text.as_bytes())
@@ -79,49 +103,80 @@ impl RocksStore {
         };
         let text = String::from_utf8_lossy(&bytes);
         let findings = text.lines().filter_map(|line| {
-            let (rows, cause) = line.split_once(' ')?;
-            Some((rows.parse().ok()?, cause.to_owned()))
+            let (number, cause) = line.split_once(' ')?;
+            let place = match number {
+                "*" => Place::Unlocated,
+                _ => Place::Copy(number.parse().ok()?),
+            };
+            Some((place, cause.to_owned()))
         });
         let corruption = &self.0.inner.corruption;
         corruption.causes.lock().extend(findings);
         *corruption.directory.lock() = Some(self.path().to_owned());
-        self.forget_replaced_rows();
+        self.forget_replaced_copies();
         corruption.save();
         Ok(())
     }
 
     /// Adds the findings to a checkpoint.
     pub(super) fn copy_corruption(&self, checkpoint: &Path) -> io::Result<()> {
-        self.forget_replaced_rows();
+        self.forget_replaced_copies();
         self.0.inner.corruption.write(checkpoint)
     }
 
-    /// Whether any copy is known to be corrupt. A compaction that meets corruption stops all writes, including those of a repair.
+    /// Whether there is any finding. A compaction that meets corruption stops all writes, including those of a repair.
     pub(super) fn has_corruption(&self) -> bool {
-        self.forget_replaced_rows();
+        self.forget_replaced_copies();
         !self.0.inner.corruption.causes.lock().is_empty()
     }
 
-    fn forget_replaced_rows(&self) {
+    fn forget_replaced_copies(&self) {
         let all = self.0.numbers.read();
         let mut causes = self.0.inner.corruption.causes.lock();
-        causes.retain(|rows, _| all.values().any(|it| it.rows == *rows));
+        causes.retain(|place, _| match place {
+            Place::Unlocated => true,
+            Place::Copy(values) => all.values().any(|it| it.values == *values),
+        });
     }
 
     /// Reads all large values to detect corruption before a compaction does, since that would stop all writes to the store.
     pub(super) fn check_values(&self) -> Result<(), StoreError> {
-        let all: Vec<_> = self.0.numbers.read().values().map(|it| it.rows).collect();
-        let inner = &self.0.inner;
-        for rows in all {
-            let values = inner.scan(Family::Values, number_range(rows), |_, _| Ok(()));
-            if let Some(error) = values
-                .take_while(|_| !self.is_stopping())
-                .find_map(Result::err)
-            {
-                if error.is_corruption() {
-                    inner.corruption.record(rows, &error);
+        let read = self.read_all(Family::Values, key_range(0..u32::MAX));
+        if let Err(error) = &read
+            && error.is_corruption()
+        {
+            self.0.inner.corruption.record(Place::Unlocated, error);
+            self.locate_corruption()?;
+        }
+        read
+    }
+
+    /// If there is an unlocated finding, replaces it with one for each copy that cannot be read in full. Blocks the thread.
+    pub(crate) fn locate_corruption(&self) -> Result<(), StoreError> {
+        let corruption = &self.0.inner.corruption;
+        if !corruption.has(Place::Unlocated) {
+            return Ok(());
+        }
+        let mut copies: Vec<_> = self.0.numbers.read().values().cloned().collect();
+        copies.retain(|numbers| !corruption.has(Place::Copy(numbers.values)));
+        for numbers in copies {
+            let read = |family| self.read_all(family, number_range(number_of(family, *numbers)));
+            match FAMILIES.into_iter().try_for_each(read) {
+                Err(error) if error.is_corruption() => {
+                    corruption.record(Place::Copy(numbers.values), &error);
                 }
-                return Err(error);
+                read => read?,
+            }
+        }
+        corruption.clear(Place::Unlocated);
+        Ok(())
+    }
+
+    fn read_all(&self, family: Family, range: Range<Vec<u8>>) -> Result<(), StoreError> {
+        for record in self.0.inner.scan(family, range, |_, _| Ok(())) {
+            record?;
+            if self.is_stopping() {
+                return Err(StoreError::interrupted());
             }
         }
         Ok(())
@@ -136,7 +191,8 @@ impl RocksStore {
         }
         let all = self.0.numbers.try_read();
         let all = all.iter().flat_map(|it| it.iter());
-        all.filter_map(|(id, numbers)| Some((*id, causes.get(&numbers.rows)?.clone())))
+        let cause = |values| causes.get(&Place::Copy(values)).cloned();
+        all.filter_map(|(id, numbers)| Some((*id, cause(numbers.values)?)))
             .collect()
     }
 }

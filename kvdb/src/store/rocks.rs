@@ -14,7 +14,7 @@ use rocksdb::{
     WriteBatch, WriteOptions,
 };
 
-use super::corruption::Corruption;
+use super::corruption::{Corruption, Place};
 use super::error::{Failure, FailureKind, Locate as _, StoreError};
 use super::expiry_gaps::ExpiryGaps;
 use super::staging::StagingArea;
@@ -371,9 +371,13 @@ impl Inner {
     }
 
     fn poisoned(&self, failure: Failure) -> StoreError {
+        let error = StoreError::RocksDb(failure.clone());
         // Keep only the first failure, which causes all later ones.
-        let _ = self.poison.set(failure.clone());
-        StoreError::RocksDb(failure)
+        if self.poison.set(failure).is_ok() && error.is_corruption() {
+            // A write fails with the error of an earlier compaction.
+            self.corruption.record(Place::Unlocated, &error);
+        }
+        error
     }
 
     /// As if a commit had failed.

@@ -4,6 +4,7 @@ use crdt::{DatabaseId, Zip215};
 use kvdb_proto::internal::verify_reporting;
 use kvdb_proto::verify::{Damage, Verified};
 
+use super::corruption::Place;
 use super::{RocksStore, StoreError};
 
 impl RocksStore {
@@ -28,9 +29,10 @@ impl RocksStore {
         match self.snapshot(database) {
             Ok(view) => {
                 let found = verify_reporting(&view, database, &mut Zip215(rand::rng()), progress);
+                let place = Place::Copy(view.numbers.values);
                 match found.damages.first() {
-                    Some(damage) => self.0.inner.corruption.record(view.numbers.rows, damage),
-                    None => self.0.inner.corruption.clear(view.numbers.rows),
+                    Some(damage) => self.0.inner.corruption.record(place, damage),
+                    None => self.0.inner.corruption.clear(place),
                 }
                 Ok(found)
             }

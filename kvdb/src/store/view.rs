@@ -16,6 +16,7 @@ use kvdb_proto::format::layout::{self, Family, Malformed, StateRecord, Writer};
 use kvdb_proto::internal::{PinnedGaps, omits_values, read_ages, restore_block, retained_prefix};
 
 use super::catalog::CopyNumbers;
+use super::corruption::Place;
 use super::error::{Locate as _, StoreError};
 use super::rocks::{Inner, NotCached, Snapshot};
 use super::{mirror, row_gaps};
@@ -82,7 +83,8 @@ impl<'a> RocksView<'a> {
         if let Err(error) = &read
             && error.is_corruption()
         {
-            self.inner.corruption.record(self.numbers.rows, error);
+            let place = Place::Copy(self.numbers.values);
+            self.inner.corruption.record(place, error);
         }
         read
     }

@@ -270,13 +270,14 @@ fn backups_leave_a_bounded_number_of_small_files() {
     assert!(store.verify(&database).unwrap().is_sound());
 }
 
-#[test]
-fn merge_reports_a_corrupt_blob_and_leaves_the_store_writable() {
+/// Twenty small blob files, of which the first is corrupt. A snapshot has replaced the rows, but not the values.
+fn with_corrupt_blob() -> Fixture {
     let mut fixture = Fixture::new();
     for n in 0..20 {
         fixture.put(&format!("/{n:02}"), &noise(n, 2_000));
         fixture.store.0.flush().unwrap();
     }
+    fixture.replace_rows("/00");
     let (_, blob) = on_disk(fixture.store.path(), "blob")
         .unwrap()
         .pop_first()
@@ -284,9 +285,38 @@ fn merge_reports_a_corrupt_blob_and_leaves_the_store_writable() {
     let mut bytes = std::fs::read(&blob).unwrap();
     bytes[1_000] ^= 1;
     std::fs::write(blob, bytes).unwrap();
+    fixture
+}
+
+#[test]
+fn merge_reports_a_corrupt_blob_and_leaves_the_store_writable() {
+    let fixture = with_corrupt_blob();
     assert!(fixture.store.merge_small_files().is_err());
     assert_eq!(fixture.store.corrupt().len(), 1);
-    fixture.put("/later", b"1");
+    fixture.store.0.flush().unwrap();
+}
+
+#[test]
+fn finding_outlasts_a_snapshot_that_keeps_the_values() {
+    let mut fixture = with_corrupt_blob();
+    let database = fixture.writer.replica.database();
+    assert!(!fixture.store.verify(&database).unwrap().is_sound());
+    fixture.replace_rows("/00");
+    assert_eq!(fixture.store.corrupt().len(), 1);
+}
+
+#[test]
+fn corruption_that_a_compaction_met_is_located_before_and_after_a_restart() {
+    let fixture = with_corrupt_blob();
+    Writer::new(&fixture.store, "sound");
+    drop(fixture.store.rewrite_blobs());
+    assert!(fixture.store.0.flush().is_err());
+    let copy = super::copy(fixture.dir.path());
+    for store in [&fixture.store, &open(copy.path())] {
+        store.locate_corruption().unwrap();
+        let corrupt: Vec<_> = store.corrupt().into_keys().collect();
+        assert_eq!(corrupt, [fixture.writer.replica.database()]);
+    }
 }
 
 #[test]
