@@ -280,6 +280,10 @@ impl<H: Clone> Member<H> {
             Err(_) => return self.located(token, Source::Elsewhere(Vec::new())),
         };
         match freshness {
+            Freshness::Stale if self.controller.avoids_own_copy(&database) => {
+                let holders = self.controller.sound_holders(&database);
+                self.located(token, Source::Elsewhere(holders));
+            }
             Freshness::Stale => match self.copies(now).stale_source(&database) {
                 Some(source) => self.located(token, source),
                 None => self.locate_ready(token, database, now),

@@ -96,9 +96,6 @@ impl Shard {
             Some(self.oversized().collect()),
             format!("{} MiB free, too little for a snapshot", space.free >> 20),
         );
-        // A corrupt copy still stores writes and serves its other keys, so no call may be refused for it.
-        let corrupt = self.corrupt().into_keys().collect();
-        add(Impact::Delayed, Some(corrupt), "the copy is corrupt".into());
         let damaged = self.damaged.lock().clone();
         for (id, cause) in damaged.into_iter().filter(|(id, _)| is_stored(id)) {
             add(
@@ -106,6 +103,10 @@ impl Shard {
                 Some([id].into()),
                 format!("the copy is corrupt: {cause}"),
             );
+        }
+        let corrupt: BTreeSet<_> = self.corrupt().into_keys().collect();
+        if !corrupt.is_empty() {
+            all.push(Impairment::corrupt(corrupt));
         }
         all
     }

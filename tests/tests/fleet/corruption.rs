@@ -14,10 +14,15 @@ fn value() -> String {
 
 /// Three members, of which the second cannot read `/k`, and does not know that yet.
 fn start() -> DemoFleet {
+    start_with(&value(), "blob")
+}
+
+/// As [`start`], for a value that is stored in a file with this extension.
+fn start_with(value: &str, extension: &str) -> DemoFleet {
     let mut fleet = DemoFleet::with_defaults(3);
     fleet.spawn_all();
     fleet.wait_holders(3);
-    fleet[0].confirm("/k", value(), "");
+    fleet[0].confirm("/k", value.to_owned(), "");
     fleet.0.wait_converged("demo");
     // Without history, it can send its copy only as rows.
     let compact = ["compact", "--max-bytes=0", "--min-age-seconds=0"];
@@ -26,16 +31,18 @@ fn start() -> DemoFleet {
         String::from_utf8_lossy(&report).contains(" history_bytes=0 ")
     });
     fleet[1].stop();
-    let files = fs::read_dir(fleet[1].path("data/store")).unwrap();
-    let blob = files
-        .map(|entry| entry.unwrap().path())
-        .filter(|path| path.extension().is_some_and(|it| it == "blob"))
-        .max_by_key(|path| path.metadata().unwrap().len())
-        .unwrap();
-    let mut bytes = fs::read(&blob).unwrap();
-    let middle = bytes.len() / 2;
-    bytes[middle] ^= 1;
-    fs::write(blob, bytes).unwrap();
+    for file in fs::read_dir(fleet[1].path("data/store")).unwrap() {
+        let path = file.unwrap().path();
+        if path.extension().is_none_or(|it| it != extension) {
+            continue;
+        }
+        let mut bytes = fs::read(&path).unwrap();
+        let start = &value.as_bytes()[..8];
+        if let Some(at) = bytes.windows(start.len()).position(|it| it == start) {
+            bytes[at] ^= 1;
+            fs::write(path, bytes).unwrap();
+        }
+    }
     fleet[1].start();
     fleet.wait_can_stop(0);
     fleet
@@ -74,6 +81,20 @@ fn member_reads_a_corrupt_value_elsewhere_and_reports_it_until_a_repair() {
         health.is_some_and(|it| it["counts"]["database_corrupt"].is_null())
     });
     fleet.wait_can_stop(0);
+}
+
+#[test]
+fn member_that_cannot_merge_forwards_its_calls() {
+    let fleet = start_with("Zq8#Lw2@Xv5&", "sst");
+    fleet[0].confirm("/k", "new", "");
+    fleet[1].wait_condition("database_corrupt");
+    fleet[1].confirm("/other", "1", "");
+    for query in ["", "?stale=true"] {
+        let path = harness::key_path("/other") + query;
+        wait_for("the value", || {
+            fleet[1].get(&path).is_ok_and(|it| it.text() == "1")
+        });
+    }
 }
 
 #[test]

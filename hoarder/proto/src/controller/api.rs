@@ -667,7 +667,8 @@ impl Controller {
     pub fn is_replicating(&mut self, database: &DatabaseId, now: Moment) -> (bool, Vec<Output>) {
         let connected = self.monitor(&self.view().serving(database), now);
         let ready = self.databases.readiness(database) == Readiness::Ready;
-        (connected && ready, self.cx.out.take())
+        let serves = ready && !self.avoids_own_copy(database);
+        (connected && serves, self.cx.out.take())
     }
 
     fn monitor(&mut self, peers: &[PeerId], now: Moment) -> bool {

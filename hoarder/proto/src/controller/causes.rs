@@ -119,11 +119,13 @@ impl Controller {
     /// The holders that serve streams in place of this member's corrupt copy: those that are reachable and report no problem.
     #[doc(hidden, alias = "internal")]
     pub fn sound_holders(&self, database: &DatabaseId) -> Vec<PeerId> {
-        let cx = &self.cx;
         let mut holders = self.other_holders(database);
-        holders.retain(|holder| {
-            cx.is_reachable(holder) && cx.impairments.of(holder, database).is_none()
-        });
+        holders.retain(|holder| Obstacles(self.view()).is_sound(holder, database));
         holders
+    }
+
+    /// See [`Obstacles::avoids_own_copy`].
+    pub(crate) fn avoids_own_copy(&self, database: &DatabaseId) -> bool {
+        Obstacles(self.view()).avoids_own_copy(database)
     }
 }

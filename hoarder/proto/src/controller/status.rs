@@ -270,6 +270,11 @@ impl Controller {
             members: Some(others.map(member).collect()),
             ..FleetSample::default()
         };
+        for member in self.cx.membership.others() {
+            for database in self.cx.impairments.corrupt_copies(&member) {
+                sample.findings.note_corrupt_copy(member, *database);
+            }
+        }
         // The monitor detects isolation itself, and knows its cause.
         if let Some((reason, message)) = self.cx.member_fault(now)
             && reason != Reason::Isolated

@@ -1,7 +1,8 @@
 //! A member's report of its problems, in the body of a `Call` frame from protocol level 4:
 //! `[16, [[impact, cause, [database, …]], …]]`. An empty list of databases stands for all.
 //!
-//! It is sent each second and lasts 4 s. Impacts are 0 delayed, 1 full, 2 behind, 3 no space, 4 failed and 5 unreadable.
+//! It is sent each second and lasts 4 s. Impacts are 0 delayed, 1 full, 2 behind, 3 no space, 4 failed and 5 unreadable. The cause
+//! "the copy is corrupt" marks [corrupt copies](Impairment::corrupt).
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;

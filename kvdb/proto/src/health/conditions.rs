@@ -1,8 +1,9 @@
 //! Turns findings that outlast their grace period into conditions, and logs each change.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use crdt::DatabaseId;
 use libp2p_identity::PeerId;
 
 use super::{Health, Reason};
@@ -73,9 +74,23 @@ struct FindingKey {
 pub struct Findings {
     listed: BTreeMap<FindingKey, String>,
     counts: BTreeMap<Reason, usize>,
+    /// The copies that other members report as corrupt.
+    corrupt: BTreeMap<PeerId, BTreeSet<DatabaseId>>,
 }
 
 impl Findings {
+    /// Notes that a member reports its own copy as corrupt. That explains why it lags or differs, so this node reports neither.
+    #[doc(hidden, alias = "internal")]
+    pub fn note_corrupt_copy(&mut self, member: PeerId, database: DatabaseId) {
+        self.corrupt.entry(member).or_default().insert(database);
+    }
+
+    pub(super) fn is_corrupt_at(&self, member: &PeerId, database: &DatabaseId) -> bool {
+        self.corrupt
+            .get(member)
+            .is_some_and(|all| all.contains(database))
+    }
+
     /// Adds a problem. `describe` gives its subject and message, and runs only if it is listed.
     pub fn add(&mut self, reason: Reason, describe: impl FnOnce() -> (Subject, String)) {
         let count = self.counts.entry(reason).or_default();

@@ -4,6 +4,9 @@ use std::collections::BTreeSet;
 
 use crdt::DatabaseId;
 
+/// Members recognize a corrupt copy by this cause, so it is part of their protocol.
+const CORRUPT: &str = "the copy is corrupt";
+
 /// How a problem limits a copy. Each variant includes the effects of those before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Impact {
@@ -30,4 +33,23 @@ pub struct Impairment {
     pub databases: Option<BTreeSet<DatabaseId>>,
     /// Its cause, for people to read.
     pub cause: String,
+}
+
+impl Impairment {
+    /// Copies that open, but in which the store has found corruption. They may still store writes and read their other keys, so no call
+    /// is refused for them.
+    #[must_use]
+    pub fn corrupt(databases: BTreeSet<DatabaseId>) -> Self {
+        Self {
+            impact: Impact::Delayed,
+            databases: Some(databases),
+            cause: CORRUPT.to_owned(),
+        }
+    }
+
+    /// The databases, if this comes from [`Self::corrupt`].
+    #[must_use]
+    pub fn corrupt_copies(&self) -> Option<&BTreeSet<DatabaseId>> {
+        self.databases.as_ref().filter(|_| self.cause == CORRUPT)
+    }
 }

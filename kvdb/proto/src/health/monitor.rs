@@ -114,6 +114,7 @@ impl Monitor {
                         .zip(sample.databases.get(database))
                         && let Some((reason, problem)) = check_pair(pair, lag, now)
                         && !(is_moving && reason == Reason::AwaitingSnapshot)
+                        && !findings.is_corrupt_at(id, database)
                     {
                         findings.add(reason, || {
                             let subject = Subject {

@@ -86,7 +86,7 @@ reasons! {
     /// A database rejects puts, because too much history is not replicated.
     HistoryFull = "history_full", Critical, after 3 s;
     /// A peer has the same blocks but a different state.
-    Diverged = "diverged", Critical, after 0 s;
+    Diverged = "diverged", Critical, after 5 s;
     /// Blocks are outstanding with a connected peer, and none arrive.
     SyncStalled = "sync_stalled", Critical, after 0 s;
     /// A peer closes this node's connections, or does not sync with it.

@@ -155,7 +155,22 @@ fn silent_diverged_and_compacted_replicas_have_their_own_reasons() {
     rig.set(1, u64::MAX).needs_snapshot = true;
     assert_eq!(rig.reasons(60), [Reason::AwaitingSnapshot]);
     rig.set(1, 1).diverged = true;
-    assert_eq!(rig.reasons(1), [Reason::Diverged]);
+    assert_eq!(rig.reasons(6), [Reason::Diverged]);
+}
+
+#[test]
+fn member_that_reports_its_copy_as_corrupt_raises_nothing_here() {
+    let mut rig = Rig::new();
+    // The difference can show before the member's report arrives.
+    rig.set(1, 1).diverged = true;
+    assert_eq!(rig.reasons(3), []);
+    let findings = &mut rig.sample.findings;
+    findings.note_corrupt_copy(rig.id, database("d"));
+    assert_eq!(rig.reasons(60), []);
+    rig.set(2, 1).diverged = false;
+    assert_eq!(rig.reasons(60), []);
+    rig.sample.findings = Findings::default();
+    assert_eq!(rig.reasons(1), [Reason::SyncStalled]);
 }
 
 #[test]

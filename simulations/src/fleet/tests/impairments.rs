@@ -166,6 +166,45 @@ fn holder_without_space_to_catch_up_forwards_its_calls() {
     }
 }
 
+fn corrupt(fleet: &mut Harness, nodes: &[NodeId], database: DatabaseId) {
+    let report = |node: &NodeId| (*node, Impairment::corrupt([database].into()));
+    fleet.faults().impaired = nodes.iter().map(report).collect();
+    fleet.run(SECOND);
+}
+
+/// The members that serve a put, a conditional put, a read and a stale read at `node`.
+fn servers(fleet: &mut Harness, node: NodeId, db: DatabaseId) -> Vec<NodeId> {
+    let mut peers = Vec::new();
+    for conditional in [false, true] {
+        let write = Write {
+            conditional,
+            ..Write::default()
+        };
+        let call = fleet.write(node, db, write);
+        peers.push(fleet.await_done(call, 2).served_by);
+    }
+    for read in [Read::Default, Read::Stale] {
+        let call = fleet.read(node, db, read);
+        peers.push(fleet.await_done(call, 2).served_by);
+    }
+    peers.into_iter().map(|it| fleet.node_of(it)).collect()
+}
+
+#[test]
+fn corrupt_copy_serves_only_while_no_holder_is_sound() {
+    let (mut fleet, db) = fleet();
+    let holders: [_; 3] = fleet.holders(db);
+    // One of them is the decider.
+    for holder in holders {
+        corrupt(&mut fleet, &[holder], db);
+        for node in 0..4 {
+            assert!(!servers(&mut fleet, node, db).contains(&holder), "{node}");
+        }
+    }
+    corrupt(&mut fleet, &holders, db);
+    assert!(servers(&mut fleet, holders[0], db).contains(&holders[0]));
+}
+
 #[test]
 fn retry_learns_its_outcome_while_every_disk_is_full() {
     for conditional in [false, true] {

@@ -115,6 +115,7 @@ impl Delegator {
             cx.links
                 .round_trip(peer)
                 .filter(|_| !is_avoided && cx.is_reachable(peer))
+                .filter(|_| !cx.impairments.is_corrupt(peer, &database))
         };
         let nearest = view
             .each_ready_holder(&database)

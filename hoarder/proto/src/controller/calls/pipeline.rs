@@ -21,7 +21,7 @@ use crate::agreement::{CallToPropose, Kind};
 use crate::barrier::Durability;
 use crate::claims::{Holding, Readiness};
 use crate::controller::context::{Context, Leases};
-use crate::controller::holdings::{Databases, View};
+use crate::controller::holdings::{Databases, Obstacles, View};
 use crate::registry::FORMAT_2_LEVEL;
 use crate::routing::{Call, Check, NOTHING, Route, Waiting};
 use crate::wire::ops::decode_write;
@@ -78,7 +78,9 @@ impl Pipeline<'_> {
         {
             return self.refuse_impaired(group, impact);
         }
-        let readiness = if self.databases.holding_is(&database, Holding::is_going) {
+        let readiness = if self.databases.holding_is(&database, Holding::is_going)
+            || Obstacles(self.view()).avoids_own_copy(&database)
+        {
             Readiness::Leaving
         } else {
             self.databases.readiness(&database)

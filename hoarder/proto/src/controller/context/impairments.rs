@@ -69,6 +69,16 @@ impl Impairments {
             .max_by_key(|it| it.impact)
     }
 
+    /// The databases whose copies a member reports as corrupt.
+    pub(crate) fn corrupt_copies(&self, peer: &PeerId) -> impl Iterator<Item = &DatabaseId> {
+        let problems = self.0.get(peer).into_iter().flat_map(|it| &it.problems);
+        problems.filter_map(Impairment::corrupt_copies).flatten()
+    }
+
+    pub(crate) fn is_corrupt(&self, peer: &PeerId, database: &DatabaseId) -> bool {
+        self.corrupt_copies(peer).any(|it| it == database)
+    }
+
     /// Whether a member's store refuses the registry's writes, which the disk reserve does not limit.
     pub(crate) fn refuses_registry(cx: &Context, peer: &PeerId) -> bool {
         let worst = cx.impairments.of(peer, &cx.registry_id);

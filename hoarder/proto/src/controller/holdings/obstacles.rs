@@ -123,9 +123,27 @@ impl Obstacles<'_> {
         shortage(impacts, needed, Impact::Behind).is_some()
     }
 
-    /// Whether this node's copy cannot catch up, and another holder can serve in its place. A full disk accepts replicated
-    /// values only now and then, which shows in how long the quorum check has `waited`.
+    /// Whether a member can serve in place of a corrupt copy: it is reachable and reports no problem.
+    pub(crate) fn is_sound(&self, peer: &PeerId, database: &DatabaseId) -> bool {
+        self.0.cx.is_reachable(peer) && self.impact(peer, database).is_none()
+    }
+
+    /// Whether this node leaves all calls to other holders, because its copy is corrupt and one of theirs is sound.
+    pub(crate) fn avoids_own_copy(&self, database: &DatabaseId) -> bool {
+        let cx = self.0.cx;
+        cx.impairments.is_corrupt(&cx.me, database)
+            && self
+                .0
+                .each_ready_holder(database)
+                .any(|peer| self.is_sound(&peer, database))
+    }
+
+    /// Whether this node's copy is corrupt or cannot catch up, and another holder can serve in its place. A full disk accepts
+    /// replicated values only now and then, which shows in how long the quorum check has `waited`.
     pub(crate) fn is_relieved(&self, database: &DatabaseId, waited: Duration) -> bool {
+        if self.avoids_own_copy(database) {
+            return true;
+        }
         let cx = self.0.cx;
         let limit = match self.impact(&cx.me, database) {
             Some(Impact::Full) if waited >= BEST_EFFORT_CHECK => Impact::Full,
