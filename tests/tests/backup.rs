@@ -9,11 +9,12 @@ use harness::embedded::key;
 use harness::{Process, Signal, program, stdout, wait_equal};
 use kvdb::backup::{RestoreOptions, restore, verify};
 use kvdb::{BackupError, BackupInfo, BackupOptions, Node, NodeOptions, OpenError};
+use kvdb_proto::format::manifest::Manifest;
 use tempfile::TempDir;
 
 use crate::kills::{Hit, KillTimer};
 use crate::shards::{directories, options};
-use crate::support::{Mount, noise, open_db, put, rows, temp_dirs};
+use crate::support::{Mount, buffered, flip_bit, noise, open_db, open_demo, put, rows, temp_dirs};
 
 async fn back_up(node: &Node, to: &Path, keep: usize) -> BackupInfo {
     node.backup(to, &BackupOptions { keep }, |_| {})
@@ -365,6 +366,100 @@ async fn foreign_nonempty_and_corrupt_directories_are_rejected() {
         .close()
         .await
         .unwrap();
+    node.close().await.unwrap();
+}
+
+/// Rewrites a backup's manifest as 0.7.0 would have written it, without a check of the files.
+fn make_unchecked(backup: &Path, number: u64) {
+    let path = backup.join(format!("backups/{number:08}"));
+    let mut manifest = Manifest::decode(&std::fs::read_to_string(&path).unwrap()).unwrap();
+    for shard in &mut manifest.shards {
+        shard.format = 6;
+        shard.files.retain(|file| file.name != "kvdb.corrupt");
+    }
+    std::fs::write(path, manifest.encode()).unwrap();
+}
+
+/// Corrupts a file that no backup has yet, and that nothing reads.
+async fn assert_backups_find_a_flipped_bit(extension: &str) {
+    let [dir, backup] = temp_dirs();
+    let to = backup.path();
+    let store = dir.path().join("store");
+    let (node, database) = open_demo(buffered(dir.path())).await;
+    back_up(&node, to, 1).await;
+    for at in 0..200 {
+        let len = if at % 20 == 0 { 40_000 } else { 400 };
+        put(&database, &format!("/{at}"), noise(at, len)).await;
+    }
+    node.close().await.unwrap();
+    let corrupt = flip_bit(&store, extension);
+    let corrupt_bytes = corrupt.metadata().unwrap().len();
+
+    // The file is new in backup 2. Backup 3 follows a marked backup, and backup 4 an unchecked one.
+    for number in 2..=4 {
+        let (node, database) = open_demo(buffered(dir.path())).await;
+        let taken = back_up(&node, to, 1).await;
+        assert!(database.is_corrupt(), "backup {number}");
+        node.close().await.unwrap();
+        // The next backup must not depend on what the node remembers.
+        std::fs::remove_file(store.join("kvdb.corrupt")).unwrap();
+        if number == 3 {
+            make_unchecked(to, number);
+            let old = files(to, 2);
+            let mut new = files(to, 3);
+            new.retain(|file, _| !old.contains_key(file));
+            assert_eq!(taken.copied, new.values().sum::<u64>() + corrupt_bytes);
+        }
+    }
+    let checked = verify(to, &mut |_| {}).unwrap();
+    assert_eq!(checked.backups.len(), 4);
+    let name = corrupt.file_name().unwrap().to_str().unwrap();
+    let expected = [
+        "backup 2 contains a database that was already corrupt".to_owned(),
+        "backup 4 contains a database that was already corrupt".to_owned(),
+        format!("the file {name} of backup 2, 3, 4 was already corrupt"),
+    ];
+    assert_eq!(checked.damages.len(), expected.len(), "{checked:?}");
+    for (damage, start) in checked.damages.iter().zip(&expected) {
+        assert!(damage.starts_with(start.as_str()), "{damage}");
+    }
+
+    // Once the node's file is intact again, it replaces the corrupt one.
+    assert_eq!(flip_bit(&store, extension), corrupt);
+    let node = Node::open(buffered(dir.path())).await.unwrap();
+    back_up(&node, to, 1).await;
+    let checked = verify(to, &mut |_| {}).unwrap();
+    assert_eq!((checked.backups.len(), checked.damages.len()), (1, 0));
+    node.close().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_backup_with_a_corrupt_blob_file_is_sound() {
+    assert_backups_find_a_flipped_bit("blob").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_backup_with_a_corrupt_table_is_sound() {
+    assert_backups_find_a_flipped_bit("sst").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backup_replaces_a_blob_file_that_is_corrupt_only_in_a_dropped_database() {
+    let [dir, backup] = temp_dirs();
+    let (node, database) = open_demo(buffered(dir.path())).await;
+    let other = open_db(&node, "other").await;
+    put(&database, "/large", noise(1, 40_000)).await;
+    put(&other, "/small", noise(2, 4_000)).await;
+    node.close().await.unwrap();
+    let corrupt = flip_bit(&dir.path().join("store"), "blob");
+    let (node, database) = open_demo(buffered(dir.path())).await;
+    back_up(&node, backup.path(), 1).await;
+    assert!(database.is_corrupt());
+    node.drop_database(database.name()).await.unwrap();
+    assert!(corrupt.exists());
+    back_up(&node, backup.path(), 1).await;
+    let checked = verify(backup.path(), &mut |_| {}).unwrap();
+    assert_eq!((checked.backups.len(), checked.damages), (1, Vec::new()));
     node.close().await.unwrap();
 }
 

@@ -113,6 +113,21 @@ pub(crate) fn noise(seed: u64, len: usize) -> Vec<u8> {
     bytes
 }
 
+/// Flips a bit in the middle of a closed store's largest file with this extension. Returns the file.
+pub(crate) fn flip_bit(store: &Path, extension: &str) -> PathBuf {
+    let file = std::fs::read_dir(store)
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
+        .filter(|path| path.extension().is_some_and(|it| it == extension))
+        .max_by_key(|path| path.metadata().unwrap().len())
+        .unwrap();
+    let mut bytes = std::fs::read(&file).unwrap();
+    let middle = bytes.len() / 2;
+    bytes[middle] ^= 1;
+    std::fs::write(&file, bytes).unwrap();
+    file
+}
+
 /// Copies a directory to a path that does not exist yet, or into an empty directory.
 pub(crate) fn copy_dir(from: &Path, to: &Path) {
     stdout(Command::new("cp").arg("-Rp").arg(from.join(".")).arg(to));

@@ -97,16 +97,38 @@ impl Client {
         &self,
         to: &str,
         keep: Option<u32>,
-        mut progress: impl FnMut(u64, u64),
+        progress: impl FnMut(u64, u64),
     ) -> Result<api::BackedUp, ClientError> {
+        self.backup_with_warnings(to, keep, progress, drop)
+    }
+
+    /// As [`Self::backup`]. `warn` receives the node's warning if the backup contains corrupt data.
+    #[doc(hidden, alias = "internal")]
+    pub fn backup_with_warnings(
+        &self,
+        to: &str,
+        keep: Option<u32>,
+        mut progress: impl FnMut(u64, u64),
+        mut warn: impl FnMut(String),
+    ) -> Result<api::BackedUp, ClientError> {
+        #[derive(Deserialize)]
+        #[serde(untagged)]
+        enum Event {
+            Line(BackupLine),
+            Warning { warning: String },
+        }
         let url = Url::new("/v1/backup").with("to", to).optional("keep", keep);
         follow(self.send(Method::POST, &url, "", &[])?, |line| match line {
-            BackupLine::Copying { bytes, of } => {
+            Event::Line(BackupLine::Copying { bytes, of }) => {
                 progress(bytes, of);
                 None
             }
-            BackupLine::End(end) => Some(Ok(end)),
-            BackupLine::Error(problem) => Some(Err(problem)),
+            Event::Warning { warning } => {
+                warn(warning);
+                None
+            }
+            Event::Line(BackupLine::End(end)) => Some(Ok(end)),
+            Event::Line(BackupLine::Error(problem)) => Some(Err(problem)),
         })
     }
 

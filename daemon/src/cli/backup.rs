@@ -36,7 +36,7 @@ pub(super) struct BackupArgs {
 
 #[derive(Subcommand)]
 pub(super) enum BackupCommand {
-    /// Check the hash of every file in every backup; exit code 1 if any is corrupt
+    /// Check the hash and checksums of every file in every backup; exit code 1 if any is corrupt
     Verify {
         /// The backup directory
         dir: PathBuf,
@@ -72,7 +72,11 @@ pub(super) fn backup(args: &BackupArgs) -> Result<(), Failure> {
         .to_str()
         .ok_or_else(|| Failure::bad_input("the directory's name is not UTF-8"))?;
     let client = args.server.one()?.client()?;
-    let done = client.backup(to, args.keep, Progress::bytes("copying").callback())?;
+    let mut warning = None;
+    let warn = |text| warning = Some(text);
+    let done =
+        client.backup_with_warnings(to, args.keep, Progress::bytes("copying").callback(), warn)?;
+    warning.into_iter().for_each(note);
     if is_terminal() {
         return print(format!(
             "backup {}: {}, {} copied",

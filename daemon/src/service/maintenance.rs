@@ -3,11 +3,13 @@
 use std::path::PathBuf;
 
 use futures::stream::{self, BoxStream, StreamExt as _};
+use kvdb::internal::is_backup_corrupt;
 use kvdb::{
     BackupOptions, BackupProgress, BlockHash, CompactOptions, CompactProgress, DatabaseName,
     PeerId, QuarantineReason, Quarantined,
 };
 use kvdb_client::api::{self, BackupLine, CompactLine};
+use serde::Serialize;
 use tokio::sync::mpsc;
 
 use super::auth::Caller;
@@ -33,11 +35,29 @@ pub(super) fn with_progress<T: Send + 'static, F: Future<Output = T> + Send + 's
     stream::poll_fn(move |context| receiver.poll_recv(context)).boxed()
 }
 
+/// A line of a backup's response. A `warning` precedes the end of a backup that is marked as corrupt.
+#[derive(Serialize)]
+#[serde(untagged)]
+pub(crate) enum BackupEvent {
+    Line(BackupLine),
+    Warning { warning: String },
+}
+
+/// Warns if a backup is marked as corrupt.
+async fn backup_warning(to: PathBuf, number: u64) -> Option<BackupEvent> {
+    let is_corrupt = blocking(move || Ok(is_backup_corrupt(&to, number)?)).await;
+    is_corrupt.ok()?.then(|| BackupEvent::Warning {
+        warning: format!(
+            "backup {number} contains corrupt data, so all older backups were kept; repair the databases that `kvdb status` reports as corrupt, and take another backup"
+        ),
+    })
+}
+
 pub(crate) async fn backup(
     caller: &Caller,
     to: PathBuf,
     keep: Option<usize>,
-) -> Result<BoxStream<'static, BackupLine>, Problem> {
+) -> Result<BoxStream<'static, BackupEvent>, Problem> {
     let node = caller
         .after_startup()
         .await
@@ -51,18 +71,23 @@ pub(crate) async fn backup(
     let mut options = BackupOptions::default();
     options.keep = keep.unwrap_or(options.keep);
     Ok(with_progress(|lines| async move {
+        let progress = lines.clone();
         let report = move |BackupProgress { bytes, of, .. }| {
-            drop(lines.try_send(BackupLine::Copying { bytes, of }));
+            drop(progress.try_send(BackupEvent::Line(BackupLine::Copying { bytes, of })));
         };
-        match node.backup(&to, &options, report).await {
-            Ok(done) => BackupLine::End(api::BackedUp {
-                backup: done.number,
-                bytes: done.bytes,
-                copied_bytes: done.copied,
-                files: done.files,
-            }),
-            Err(error) => BackupLine::Error(Problem::from(error).0),
+        let done = match node.backup(&to, &options, report).await {
+            Ok(done) => done,
+            Err(error) => return BackupEvent::Line(BackupLine::Error(Problem::from(error).0)),
+        };
+        if let Some(warning) = backup_warning(to, done.number).await {
+            drop(lines.send(warning).await);
         }
+        BackupEvent::Line(BackupLine::End(api::BackedUp {
+            backup: done.number,
+            bytes: done.bytes,
+            copied_bytes: done.copied,
+            files: done.files,
+        }))
     }))
 }
 

@@ -71,6 +71,11 @@ pub mod internal {
         pub use crate::car::*;
     }
 
+    /// The checksums in RocksDB's table and blob files.
+    pub mod checksums {
+        pub use crate::format::checksums::*;
+    }
+
     /// The records of value numbers, and of the work that a join leaves behind.
     pub mod leftovers {
         pub use crate::format::leftovers::*;

@@ -99,6 +99,9 @@ impl Node {
     /// continue. The backup includes every write acknowledged before the call. Each data directory is captured at its own
     /// point in time during the call.
     ///
+    /// Each file that is copied is checked against the store's checksums. If one is corrupt, the backup still succeeds, but it removes no
+    /// older backup, and [`verify`](crate::backup::verify) reports it.
+    ///
     /// The backup contains the node's private key; keep it secret.
     ///
     /// # Errors

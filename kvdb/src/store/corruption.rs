@@ -172,6 +172,23 @@ impl RocksStore {
         Ok(())
     }
 
+    /// Finds the copies that a suspect file affects. Returns all findings, as the contents of [`CORRUPTION_FILE`]. Blocks the thread.
+    pub(crate) fn find_corrupt_copies(&self, cause: &str) -> Result<String, StoreError> {
+        let corruption = &self.0.inner.corruption;
+        corruption.record(Place::Unlocated, &cause);
+        self.locate_corruption()?;
+        self.forget_replaced_copies();
+        Ok(corruption.text())
+    }
+
+    /// Gets rid of a corrupt blob file that no copy is affected by, such as one that a repaired copy shared with others. Blocks the thread.
+    pub(crate) fn replace_blob_files(&self) -> Result<(), StoreError> {
+        self.remove_dropped()?;
+        let _one = self.0.reclaiming.lock();
+        self.check_values()?;
+        self.rewrite_blobs()
+    }
+
     fn read_all(&self, family: Family, range: Range<Vec<u8>>) -> Result<(), StoreError> {
         for record in self.0.inner.scan(family, range, |_, _| Ok(())) {
             record?;

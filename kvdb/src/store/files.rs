@@ -1,10 +1,12 @@
-//! Lists RocksDB's numbered files.
+//! Lists and checks RocksDB's numbered files.
 
 use std::collections::BTreeMap;
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use kvdb_proto::format::layout::Family;
+use kvdb_proto::internal::checksums::{self, FileFault};
 
 use super::StoreError;
 use super::rocks::Inner;
@@ -26,6 +28,15 @@ pub(super) fn on_disk(directory: &Path, extension: &str) -> io::Result<BTreeMap<
         }
     }
     Ok(files)
+}
+
+/// Checks the bytes at `path` against their checksums, if `name` is that of a table or blob file. Blocks the thread.
+pub(crate) fn check_file(name: &str, path: &Path) -> Result<(), FileFault> {
+    let unreadable = |error: io::Error| FileFault::Unreadable(error.to_string());
+    let file = fs::File::open(path).map_err(unreadable)?;
+    let len = file.metadata().map_err(unreadable)?.len();
+    let read_at = |offset, into: &mut [u8]| file.read_exact_at(into, offset).map_err(unreadable);
+    checksums::check(name, len, &read_at)
 }
 
 /// The tables and blob files that RocksDB refers to, with their lengths.

@@ -12,6 +12,7 @@
 //! | `store/wal_padding.rs` | The newest WAL is the live one, which `async_wal_precreate` would change |
 //! | `format/wal.rs` | Record kinds 9, 10 and from 128 up hold no data, and no new manifest tag precedes the last sequence number |
 //! | `store/files.rs`, `store/recovery.rs`, `store/error.rs` | The wording of a debug property and of some errors |
+//! | `format/checksums.rs` | The layout of blob files, and of tables with the default format, checksum and index |
 //! | `store/recovery.rs` | After opening, new files get higher numbers than all files in the directory |
 
 mod blobs;
@@ -71,6 +72,7 @@ pub(crate) use corruption::CORRUPTION_FILE;
 pub use directory::STORE_FORMAT;
 pub use error::{Failure, FailureKind, RecordKey, StoreError, StoreOpenError};
 pub use export::{ExportError, ExportView};
+pub(crate) use files::check_file;
 pub use kvdb_proto::format::layout::Family;
 pub(crate) use moving::Copied;
 pub use options::StoreOptions;

@@ -151,18 +151,23 @@ fn backup_of_a_corrupt_copy_fails_verification_and_replaces_no_older_one() {
     let node = &mut fleet[1];
     let backup = node.path("backup");
     let backup = backup.to_str().unwrap();
-    stdout(&mut node.cli(&["backup", backup]));
-    assert_eq!(node.client(&["verify"]).status.code(), Some(1));
+    let taken = node.client(&["backup", backup]);
+    assert!(taken.status.success(), "{taken:?}");
+    assert!(String::from_utf8_lossy(&taken.stderr).contains("backup 1 contains corrupt data"));
+    // Nothing but the backup has read the value.
+    node.wait_condition("database_corrupt");
     stdout(&mut node.cli(&["backup", backup, "--keep", "1"]));
     let verified = node.cli(&["backup", "verify", backup]).output().unwrap();
     let text = String::from_utf8([verified.stdout, verified.stderr].concat()).unwrap();
     assert!(text.contains("backup 1 taken_ms"), "{text}");
     assert!(text.contains("backup 2 contains a database that was already corrupt"));
+    assert!(text.contains(".blob of backup 1, 2 was already"), "{text}");
     assert_eq!(verified.status.code(), Some(1));
 
     node.kill();
     fs::remove_dir_all(node.path("data")).unwrap();
-    stdout(&mut node.cli(&["restore", backup, "data", "--keep-identity"]));
+    let restore = ["restore", backup, "data", "--keep-identity", "--number=1"];
+    stdout(&mut node.cli(&restore));
     node.spawn();
     node.wait_condition("database_corrupt");
 }

@@ -57,7 +57,7 @@ pub(super) fn all() -> Vec<Route> {
     ]
 }
 
-/// Backs up the node. Disconnecting cancels the backup.
+/// Backs up the node. Disconnecting cancels the backup. If it contains corrupt data, a line `{"warning": TEXT}` precedes the end.
 #[utoipa::path(post, path = "/v1/backup",
     responses((status = 200, body = api::BackupLine, content_type = "application/x-ndjson")))]
 async fn backup(call: Call) -> Result<Response, Problem> {

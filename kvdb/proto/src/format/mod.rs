@@ -8,6 +8,7 @@
 
 pub(crate) mod ages;
 pub mod catalog;
+pub(crate) mod checksums;
 #[cfg(any(test, feature = "fuzzing"))]
 #[doc(hidden)]
 pub mod internal;

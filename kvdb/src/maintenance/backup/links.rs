@@ -23,7 +23,7 @@ pub struct LinkedBackup {
     pub directories: Vec<PathBuf>,
     /// The offset between the stored expiries and the system clock.
     pub offset: Offset,
-    /// Whether the node knew of corruption in one of its databases.
+    /// Whether the node knew of corruption, or found some during the backup.
     pub has_corrupt_copy: bool,
 }
 

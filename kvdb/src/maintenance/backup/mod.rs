@@ -5,6 +5,10 @@
 //!
 //! The manifest is written last. Unchanged files are recognized by store id, name, length and a hash of the last 64 KiB, since an
 //! older disk image reuses names. RocksDB's backup engine is not used: its C API reports no progress and verifies only lengths.
+//!
+//! A backup is sound only if each of its table and blob files has passed the store's own checksums. A file is checked when it is copied,
+//! and that result carries over only from a sound backup. A backup with a file that fails is still taken, but it contains
+//! `CORRUPTION_FILE`, like the backup of a copy that is known to be corrupt.
 
 pub(crate) mod links;
 pub(crate) mod restore;
@@ -14,6 +18,7 @@ mod target;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use kvdb_proto::limits::BACKUPS_KEPT;
 use libp2p::PeerId;
@@ -22,8 +27,9 @@ use thiserror::Error;
 use crate::clock::wall_time;
 use crate::shards::markers::{CHECKPOINT, remove_checkpoint};
 use crate::shards::{Shard, Shards, identity};
-use crate::store::{CORRUPTION_FILE, STORE_FORMAT};
+use crate::store::{CORRUPTION_FILE, RocksStore, STORE_FORMAT, check_file};
 use kvdb_proto::clock::internal::Offset;
+use kvdb_proto::internal::checksums::FileFault;
 
 pub use kvdb_proto::format::manifest::BACKUP_FORMAT;
 use kvdb_proto::format::manifest::{Hash, Manifest, StoredFile, StoredShard};
@@ -33,6 +39,9 @@ pub use restore::{
 };
 use space::SpaceGuard;
 use target::{Target, failed, tail};
+
+/// Releases with an older store format did not check the files that they backed up.
+const FIRST_CHECKED_FORMAT: u32 = 7;
 
 /// Backup options.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -181,9 +190,50 @@ fn info(number: u64, manifest: &Manifest) -> BackupInfo {
     }
 }
 
-/// Whether the node knew of corruption in one of its databases when it took the backup.
+/// Whether the node knew of corruption when it took the backup, or found some in the files that it copied.
 fn has_corrupt_copy(manifest: &Manifest) -> bool {
-    manifest.files().any(|it| it.name == CORRUPTION_FILE)
+    manifest.shards.iter().any(is_marked_corrupt)
+}
+
+fn is_marked_corrupt(shard: &StoredShard) -> bool {
+    shard.files.iter().any(|it| it.name == CORRUPTION_FILE)
+}
+
+/// Whether a backup is marked as corrupt.
+///
+/// # Errors
+/// The backup cannot be read.
+pub fn is_backup_corrupt(backup: &Path, number: u64) -> Result<bool, BackupError> {
+    let (_, manifest) = restore::choose(&Target::read(backup)?, Some(number))?;
+    Ok(has_corrupt_copy(&manifest))
+}
+
+/// Marks the files of a store as corrupt. A node that is restored from them reports the databases in `findings`, which is empty if no
+/// database reads the corrupt bytes.
+fn mark_corrupt(
+    findings: &str,
+    target: &Target,
+    files: &mut Vec<StoredFile>,
+) -> Result<(), BackupError> {
+    let (hash, len) = target.take_in(findings.as_bytes(), &mut |_| Ok(()))?;
+    files.retain(|it| it.name != CORRUPTION_FILE);
+    files.push(StoredFile {
+        hash,
+        len,
+        tail: tail(&target.object(hash), len)?,
+        name: CORRUPTION_FILE.to_owned(),
+    });
+    files.sort_by(|a, b| a.name.cmp(&b.name));
+    Ok(())
+}
+
+fn store_failed(error: kvdb_proto::ReadError) -> BackupError {
+    match error {
+        kvdb_proto::ReadError::Closed => BackupError::Closed,
+        error => BackupError::Store {
+            cause: error.to_string(),
+        },
+    }
 }
 
 /// The node that a backup copies.
@@ -217,7 +267,9 @@ pub(crate) fn back_up(
     // Remove the files left by an interrupted backup.
     target.prune(usize::MAX)?;
     let existing = target.objects()?;
-    let (manifest, copied) = copy_files(source, &target, told)
+    let Copied {
+        manifest, bytes, ..
+    } = copy_sound_files(source, &target, told)
         // If this fails too, the next backup removes them.
         .inspect_err(|_| drop(target.retain_objects(&existing)))?;
     // After a failure the manifest may exist, and pruning then keeps its files.
@@ -232,17 +284,47 @@ pub(crate) fn back_up(
         target.prune(keep)?;
     }
     Ok(BackupInfo {
-        copied,
+        copied: bytes,
         ..info(number, &manifest)
     })
 }
 
-/// Copies the files that the target lacks. Returns the manifest, and the bytes copied.
+/// The files of a new backup.
+struct Copied {
+    manifest: Manifest,
+    /// The bytes that the target lacked.
+    bytes: u64,
+    /// The stores with a blob file that is corrupt only in values that no database has.
+    with_corrupt_garbage: Vec<Arc<Shard>>,
+}
+
+/// As [`copy_files`], but starts again once if a store can get rid of a corrupt file.
+fn copy_sound_files(
+    source: BackupSource<'_>,
+    target: &Target,
+    told: &mut dyn FnMut(BackupProgress) -> Result<(), BackupError>,
+) -> Result<Copied, BackupError> {
+    let first = copy_files(source, target, told)?;
+    let mut is_outdated = false;
+    for shard in &first.with_corrupt_garbage {
+        match shard.read(RocksStore::replace_blob_files) {
+            Ok(()) => is_outdated = true,
+            Err(error) => tracing::warn!(%error, "cannot replace a corrupt blob file"),
+        }
+    }
+    if is_outdated {
+        copy_files(source, target, told)
+    } else {
+        Ok(first)
+    }
+}
+
+/// Copies the files that the target lacks.
 fn copy_files(
     source: BackupSource<'_>,
     target: &Target,
     told: &mut dyn FnMut(BackupProgress) -> Result<(), BackupError>,
-) -> Result<(Manifest, u64), BackupError> {
+) -> Result<Copied, BackupError> {
     let BackupSource {
         shards,
         peer,
@@ -262,13 +344,13 @@ fn copy_files(
                 name,
                 len: *len,
             };
-            let known = before.0.get(&id);
+            let known = before.0.get(&id).copied();
             let known = known.filter(|file| file.tail == tail && target.has(file.hash, *len));
             Ok(PlannedFile {
                 name: name.clone(),
                 len: *len,
                 tail,
-                hash: known.map(|it| it.hash),
+                known,
             })
         };
         let files: Result<Vec<_>, BackupError> = view.files.iter().map(plan).collect();
@@ -276,7 +358,7 @@ fn copy_files(
     }
     let files = || views.iter().flat_map(|(.., files)| files);
     let missing = files()
-        .filter(|it| it.hash.is_none())
+        .filter(|it| it.known.is_none())
         .map(|it| it.len)
         .sum();
     let mut copying = Copying {
@@ -285,16 +367,34 @@ fn copy_files(
         bytes: 0,
         of: files().map(|it| it.len).sum(),
         missing,
+        copied: 0,
+        suspects: Vec::new(),
         told,
     };
     let mut stored = Vec::new();
+    let mut with_corrupt_garbage = Vec::new();
     for (shard, view, files) in &views {
         let files = files.iter().map(|file| copying.file(&view.path, file));
+        let mut files = files.collect::<Result<Vec<_>, _>>()?;
+        let mut suspects = std::mem::take(&mut copying.suspects);
+        if let Some(Suspect { name, fault }) = suspects.first() {
+            let cause = format!("{name}: {fault}");
+            let findings = shard.read(|store| store.find_corrupt_copies(&cause));
+            let findings = findings.map_err(store_failed)?;
+            // That scan has checked the files whose layout is unknown.
+            suspects.retain(|suspect| suspect.fault != FileFault::UnknownLayout);
+            if !findings.is_empty() || !suspects.is_empty() {
+                mark_corrupt(&findings, target, &mut files)?;
+            }
+            if findings.is_empty() && suspects.iter().any(Suspect::is_blob_file) {
+                with_corrupt_garbage.push(Arc::clone(shard));
+            }
+        }
         stored.push(StoredShard {
             store: shard.id,
             format: STORE_FORMAT,
             directory: shard.directory.clone(),
-            files: files.collect::<Result<_, _>>()?,
+            files,
         });
     }
     let home = identity::path(shards.home());
@@ -305,7 +405,11 @@ fn copy_files(
         identity,
         shards: stored,
     };
-    Ok((manifest, missing))
+    Ok(Copied {
+        manifest,
+        bytes: copying.copied,
+        with_corrupt_garbage,
+    })
 }
 
 /// A checkpoint of a store's files, which is removed on drop.
@@ -334,12 +438,7 @@ impl View {
         };
         shard
             .read(|store| store.checkpoint(&path))
-            .map_err(|error| match error {
-                kvdb_proto::ReadError::Closed => BackupError::Closed,
-                error => BackupError::Store {
-                    cause: error.to_string(),
-                },
-            })?;
+            .map_err(store_failed)?;
         crate::clock::saved::back_up_offset(&path, offset).map_err(failed(&path))?;
         for entry in fs::read_dir(&path).map_err(failed(&path))? {
             let entry = entry.map_err(failed(&path))?;
@@ -372,20 +471,35 @@ struct FileId<'a> {
     len: u64,
 }
 
+/// A file of the last backup.
+#[derive(Clone, Copy)]
+struct KnownFile {
+    hash: Hash,
+    tail: Hash,
+    /// Whether it is known to have passed the store's checksums.
+    is_checked: bool,
+}
+
 /// The files of the last backup.
-struct Before<'a>(BTreeMap<FileId<'a>, &'a StoredFile>);
+struct Before<'a>(BTreeMap<FileId<'a>, KnownFile>);
 
 impl<'a> Before<'a> {
     fn of(manifest: Option<&'a Manifest>) -> Self {
         let mut files = BTreeMap::new();
         for shard in manifest.into_iter().flat_map(|manifest| &manifest.shards) {
+            let is_checked = shard.format >= FIRST_CHECKED_FORMAT && !is_marked_corrupt(shard);
             for file in &shard.files {
                 let key = FileId {
                     store: shard.store,
                     name: &file.name,
                     len: file.len,
                 };
-                files.insert(key, file);
+                let known = KnownFile {
+                    hash: file.hash,
+                    tail: file.tail,
+                    is_checked,
+                };
+                files.insert(key, known);
             }
         }
         Self(files)
@@ -396,8 +510,21 @@ struct PlannedFile {
     name: String,
     len: u64,
     tail: Hash,
-    /// The content hash, if the last backup already has the file.
-    hash: Option<Hash>,
+    /// Set if the last backup already has the file.
+    known: Option<KnownFile>,
+}
+
+/// A file that has not passed its check.
+struct Suspect {
+    name: String,
+    fault: FileFault,
+}
+
+impl Suspect {
+    fn is_blob_file(&self) -> bool {
+        let extension = Path::new(&self.name).extension();
+        extension.is_some_and(|it| it == "blob")
+    }
 }
 
 struct Copying<'a> {
@@ -407,6 +534,9 @@ struct Copying<'a> {
     of: u64,
     /// Bytes left to copy.
     missing: u64,
+    copied: u64,
+    /// Those of the current store.
+    suspects: Vec<Suspect>,
     told: &'a mut dyn FnMut(BackupProgress) -> Result<(), BackupError>,
 }
 
@@ -419,26 +549,22 @@ impl Copying<'_> {
         })
     }
 
-    /// Copies one file, unless the last backup has it.
+    /// Copies one file, unless the last backup has it intact.
     fn file(&mut self, view: &Path, file: &PlannedFile) -> Result<StoredFile, BackupError> {
-        let hash = if let Some(hash) = file.hash {
-            self.advance(file.len)?;
-            hash
-        } else {
-            let target = self.target;
-            let path = view.join(&file.name);
-            let from = File::open(&path).map_err(failed(&path))?;
-            let (hash, copied) = target.take_in(from, &mut |bytes| {
-                self.missing = self.missing.saturating_sub(bytes);
-                self.advance(bytes)?;
-                self.space.check(self.missing)
-            })?;
-            if copied != file.len {
-                return Err(BackupError::Damaged {
-                    what: format!("{} changed while it was copied", file.name),
-                });
+        let hash = match file.known {
+            Some(known)
+                if known.is_checked
+                    || check_file(&file.name, &self.target.object(known.hash)).is_ok() =>
+            {
+                self.advance(file.len)?;
+                known.hash
             }
-            hash
+            // The node's own file may be intact.
+            Some(_) => {
+                self.missing += file.len;
+                self.copy(view, file)?
+            }
+            None => self.copy(view, file)?,
         };
         Ok(StoredFile {
             hash,
@@ -446,5 +572,36 @@ impl Copying<'_> {
             tail: file.tail,
             name: file.name.clone(),
         })
+    }
+
+    /// Copies one file, and checks the copy.
+    fn copy(&mut self, view: &Path, file: &PlannedFile) -> Result<Hash, BackupError> {
+        let target = self.target;
+        let path = view.join(&file.name);
+        let from = File::open(&path).map_err(failed(&path))?;
+        let (hash, copied) = target.take_in(from, &mut |bytes| {
+            self.missing = self.missing.saturating_sub(bytes);
+            self.advance(bytes)?;
+            self.space.check(self.missing)
+        })?;
+        if copied != file.len {
+            return Err(BackupError::Damaged {
+                what: format!("{} changed while it was copied", file.name),
+            });
+        }
+        self.copied += copied;
+        let object = target.object(hash);
+        match check_file(&file.name, &object) {
+            Ok(()) => {}
+            Err(FileFault::Unreadable(cause)) => {
+                return Err(failed(&object)(std::io::Error::other(cause)));
+            }
+            Err(fault) => {
+                tracing::warn!(file = %path.display(), %fault, "a file of the store has failed the backup's check");
+                let name = file.name.clone();
+                self.suspects.push(Suspect { name, fault });
+            }
+        }
+        Ok(hash)
     }
 }

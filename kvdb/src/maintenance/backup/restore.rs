@@ -1,18 +1,19 @@
 //! Backup restore and verification.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
 use kvdb_proto::engine::internal::Space;
 use kvdb_proto::format::manifest::{Hash, Manifest};
+use kvdb_proto::internal::checksums::FileFault;
 use libp2p::PeerId;
 
 use super::target::{Target, copy, failed, hash_of, is_empty};
 use super::{BackupError, BackupInfo, BackupProgress};
 use crate::shards::markers::{RESTORING, WHOLE};
 use crate::shards::{identity, store_path};
-use crate::store::{RocksStore, STORE_FORMAT};
+use crate::store::{RocksStore, STORE_FORMAT, check_file};
 
 /// A file in a restored node's home directory that holds the peer id of the node that was backed up.
 const RESTORED: &str = "kvdb.restored";
@@ -209,7 +210,8 @@ pub fn clear_restored(home: &Path) -> Result<(), BackupError> {
     }
 }
 
-/// Verifies every file referenced by the backups in a directory. Blocks the thread while reading them.
+/// Verifies every file referenced by the backups in a directory: its hash, and the store's own checksums in a table or blob file. Blocks
+/// the thread while reading them.
 ///
 /// # Errors
 /// The directory is unreadable or has no backups. Corruption is reported in the result.
@@ -219,7 +221,7 @@ pub fn verify(
 ) -> Result<BackupVerified, BackupError> {
     let target = Target::read(backup)?;
     let mut verified = BackupVerified::default();
-    let mut needed: BTreeMap<Hash, (u64, u64)> = BTreeMap::new();
+    let mut needed: BTreeMap<Hash, NeededFile> = BTreeMap::new();
     for (number, manifest) in target.manifests()? {
         let Some(manifest) = manifest else {
             verified
@@ -232,25 +234,79 @@ pub fn verify(
                 "backup {number} contains a database that was already corrupt on the node; restore another backup if you can"
             ));
         }
-        needed.extend(manifest.objects().map(|(hash, len)| (hash, (len, number))));
+        for (hash, len) in manifest.objects() {
+            let file = needed.entry(hash).or_default();
+            file.len = len;
+            file.backups.insert(number);
+        }
+        for file in manifest.files() {
+            let entry = needed.entry(file.hash).or_default();
+            entry.name.clone_from(&file.name);
+        }
         verified.backups.push(super::info(number, &manifest));
     }
-    let of = needed.values().map(|(len, _)| len).sum();
-    for (hash, (len, number)) in needed {
-        let wrong = match hash_of(&target.object(hash)) {
-            Ok(found) if found == (hash, len) => None,
-            Ok(_) => Some("is corrupt".to_owned()),
-            Err(error) => Some(format!("cannot be read: {error}")),
-        };
-        verified.damages.extend(wrong.map(|wrong| format!("the file {hash} of backup {number} {wrong}; delete it, and the next backup copies it again if the node still has it")));
+    let of = needed.values().map(|file| file.len).sum();
+    for (hash, file) in needed {
+        verified.damages.extend(file.damage(&target, hash));
         verified.files += 1;
-        verified.bytes += len;
+        verified.bytes += file.len;
         progress(BackupProgress {
             bytes: verified.bytes,
             of,
         });
     }
     Ok(verified)
+}
+
+/// A stored file that backups refer to.
+#[derive(Default)]
+struct NeededFile {
+    len: u64,
+    /// Its name in the store; empty for the identity.
+    name: String,
+    backups: BTreeSet<u64>,
+}
+
+impl NeededFile {
+    /// Reads the file, and describes what is wrong with it.
+    fn damage(&self, target: &Target, hash: Hash) -> Option<String> {
+        let object = target.object(hash);
+        let wrong = match hash_of(&object) {
+            Ok(found) if found == (hash, self.len) => {
+                match check_file(&self.name, &object).err()? {
+                    FileFault::Unreadable(error) => format!("cannot be read: {error}"),
+                    FileFault::UnknownLayout => return Some(self.unchecked()),
+                    fault @ FileFault::Corrupt(_) => return Some(self.copied_corrupt(&fault)),
+                }
+            }
+            Ok(_) => "is corrupt".to_owned(),
+            Err(error) => format!("cannot be read: {error}"),
+        };
+        let number = self.backups.last()?;
+        Some(format!(
+            "the file {hash} of backup {number} {wrong}; delete it, and the next backup copies it again if the node still has it"
+        ))
+    }
+
+    /// Names every backup with the file, because those of earlier releases have no mark.
+    fn describe(&self) -> String {
+        let numbers: Vec<_> = self.backups.iter().map(u64::to_string).collect();
+        format!("the file {} of backup {}", self.name, numbers.join(", "))
+    }
+
+    fn unchecked(&self) -> String {
+        format!(
+            "{} cannot be checked, because its layout is unknown; verify it with the release that took the backup",
+            self.describe()
+        )
+    }
+
+    fn copied_corrupt(&self, fault: &FileFault) -> String {
+        format!(
+            "{} was already corrupt on the node: {fault}; restore another backup if you can (see \"Corrupt files\" in docs/operations/backup.md)",
+            self.describe()
+        )
+    }
 }
 
 pub(super) fn choose(target: &Target, number: Option<u64>) -> Result<(u64, Manifest), BackupError> {

@@ -1,6 +1,7 @@
 //! Tests of the store through its own doors, with write sets made by real replicas.
 
 mod building;
+mod checksums;
 mod contract;
 mod damage;
 mod expiry;
