@@ -34,6 +34,8 @@ pub(super) struct Login {
     pub(super) voucher: Option<Voucher>,
     /// For commands that are incomplete, queued or running.
     pub(super) memory: Charge,
+    /// For the names of channels and patterns.
+    pub(super) subscriptions: Charge,
     /// An idle Redis connection cannot be closed to free its slot, so it counts as a request for as long as it lasts.
     _slot: Charge,
 }
@@ -94,6 +96,7 @@ impl Client {
         let memory = caller.charge(Resource::Bytes);
         self.login = Some(Login {
             voucher: caller.voucher(),
+            subscriptions: caller.charge(Resource::WatchBytes),
             caller,
             memory,
             _slot: slot,

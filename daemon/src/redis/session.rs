@@ -133,10 +133,10 @@ impl Session {
         };
         let bytes = COMMAND_COPIES * (size + queued + self.run.size)
             + self.wire.input.len()
-            + self.subscriptions.size()
             + self.watches.size();
         if let Some(login) = &mut self.client.login {
             login.memory.set(bytes).await?;
+            login.subscriptions.set(self.subscriptions.size()).await?;
         }
         Ok(())
     }

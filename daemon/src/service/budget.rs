@@ -2,6 +2,9 @@
 //!
 //! Shares are dynamic thresholds (Choudhury and Hahne): a token may hold up to three times what remains free. One token can
 //! thus use most of an idle node, and the next still finds capacity. The last sixteenth is for unlimited admin tokens.
+//!
+//! Requests that only wait leave capacity for the others. Watches and waits may hold three quarters of the connections, a request queues
+//! for a slot only while `Requests` has an eighth of them to spare, and watches have their own memory.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -27,6 +30,8 @@ use crate::problem::{Code, Problem};
 
 const SHARE_OF_FREE: usize = 3;
 const RESERVE_DIVISOR: usize = 16;
+/// A request queues for a slot only while its caller could still use one in so many of the connections.
+const QUEUE_RESERVE_DIVISOR: usize = 8;
 /// After a holder has refused a get, the token runs only so many at once, for so long.
 const THROTTLED_GETS: usize = 8;
 const THROTTLE_TIME: Duration = Duration::from_secs(5);
@@ -46,6 +51,8 @@ pub(crate) enum Resource {
     Bytes,
     /// What HTTP/2 flow control lets clients send before their requests have `Bytes`.
     QueuedBytes,
+    /// The events, cursors and subscriptions that watches hold.
+    WatchBytes,
 }
 
 /// A kind of read that holds slots while it runs.
@@ -75,7 +82,7 @@ impl Resource {
             Self::Waits => MAX_FORWARDED_READS.min(connections / 4),
             Self::Listings | Self::WatchListings => MAX_LIST_STREAMS.min(connections / 4),
             Self::Watches => MAX_WATCHERS.min(connections / 2),
-            Self::Bytes => MEMORY_BUDGET_BYTES,
+            Self::Bytes | Self::WatchBytes => MEMORY_BUDGET_BYTES,
             Self::QueuedBytes => MEMORY_BUDGET_BYTES / 2,
         }
     }
@@ -157,6 +164,33 @@ impl Caller {
             resource,
             amount: 0,
         }
+    }
+
+    /// Whether this caller may add `more` to its part of a budget, of which all callers then hold `total`.
+    fn may_add(&self, resource: Resource, more: usize, total: usize) -> bool {
+        let capacity = self.unauthenticated().budget.capacity(resource);
+        match self.usage().filter(|_| !self.is_privileged()) {
+            Some(own) => {
+                let free = (capacity - capacity / RESERVE_DIVISOR).saturating_sub(total);
+                own.held.of(resource).load(Relaxed) + more <= SHARE_OF_FREE * free
+            }
+            None => total <= capacity,
+        }
+    }
+
+    /// Whether a request may wait for a resource. It counts toward `Requests` meanwhile.
+    fn may_queue_for(&self, resource: Resource) -> bool {
+        // A watch that queues for anything else has one of the `Watches`, and a request that queues for memory is about to work.
+        if !matches!(
+            resource,
+            Resource::Watches | Resource::Waits | Resource::Listings
+        ) {
+            return true;
+        }
+        let budget = &self.unauthenticated().budget;
+        let reserve = budget.connections / QUEUE_RESERVE_DIVISOR;
+        let requests = budget.usage.held.of(Resource::Requests).load(Relaxed);
+        self.may_add(Resource::Requests, reserve, requests + reserve)
     }
 
     /// Takes one unit, as [`Charge::set`] does.
@@ -292,6 +326,9 @@ impl Charge {
                 }
                 _ => {}
             }
+            if !self.caller.may_queue_for(self.resource) {
+                return Err(self.refusal());
+            }
             Box::pin(tokio::time::sleep(BUDGET_POLL_INTERVAL)).await;
             self.caller.check_valid()?;
         }
@@ -312,7 +349,7 @@ impl Charge {
         let capacity = budget.capacity(self.resource);
         let amount = match self.resource {
             // The connection limit bounds small buffers.
-            Resource::Bytes if amount <= UNCHARGED_BYTES => 0,
+            Resource::Bytes | Resource::WatchBytes if amount <= UNCHARGED_BYTES => 0,
             // Any one request fits on an idle node.
             _ => amount.min(capacity / 2),
         };
@@ -325,13 +362,8 @@ impl Charge {
             .map(|usage| usage.held.of(self.resource));
         // Wraps if the charge shrinks.
         let change = amount.wrapping_sub(self.amount);
-        let fits = |total: &usize| match own.filter(|_| !self.caller.is_privileged()) {
-            _ if amount < self.amount => true,
-            Some(own) => {
-                let free = (capacity - capacity / RESERVE_DIVISOR).saturating_sub(*total);
-                own.load(Relaxed) + change <= SHARE_OF_FREE * free
-            }
-            None => *total <= capacity,
+        let fits = |total: &usize| {
+            amount < self.amount || self.caller.may_add(self.resource, change, *total)
         };
         let update = |total: usize| Some(total.wrapping_add(change)).filter(fits);
         if budget
@@ -359,6 +391,7 @@ impl Charge {
             Resource::Watches => (Code::TooManyWatchers, "watches"),
             Resource::Bytes => (Code::QueueFull, "bytes for request bodies and responses"),
             Resource::QueuedBytes => (Code::QueueFull, "bytes of queued HTTP/2 bodies"),
+            Resource::WatchBytes => (Code::QueueFull, "bytes for watches"),
         };
         let limit = budget.capacity(self.resource);
         let share = if self.caller.is_privileged() {

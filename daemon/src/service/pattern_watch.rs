@@ -79,7 +79,7 @@ pub(crate) async fn open(
         return Err(grant.exceeded());
     }
     let slot = caller.slot(Resource::Watches).await?;
-    let memory = caller.slots(Resource::Bytes, MEMORY_BYTES).await?;
+    let memory = caller.slots(Resource::WatchBytes, MEMORY_BYTES).await?;
     let matches = move |name: &DatabaseName| {
         pattern.matches(name.as_str()) && grant.covers(name, Target::NoKeys)
     };

@@ -108,7 +108,7 @@ pub(crate) async fn open(read: &Read<'_>, watch: Watch) -> ReadResult<BoxStream<
             listed: 0,
             _slots: [slot, forwarded],
             listing,
-            memory: read.caller.charge(Resource::Bytes),
+            memory: read.caller.charge(Resource::WatchBytes),
         };
         stream::unfold(Some(events), |events| async { events?.next().await }).boxed()
     }))

@@ -13,6 +13,7 @@ mod renewal;
 mod revocation;
 mod tls;
 mod tokens;
+mod waiters;
 
 use std::io::{BufRead as _, BufReader, Read};
 
