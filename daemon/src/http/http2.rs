@@ -14,8 +14,9 @@ use hyper::body::{Frame, Incoming, SizeHint};
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinError;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -56,6 +57,7 @@ pub(super) async fn serve(mut connection: Connection, stream: impl AsyncRead + A
     let streams = Streams {
         shared: Arc::clone(&shared),
         own_slot: Semaphore::new(1).into(),
+        extra_slots: Arc::default(),
         active: watch::Sender::new(0),
         closed: CancellationToken::new(),
     };
@@ -139,8 +141,22 @@ struct Streams {
     shared: Arc<Shared>,
     /// The slot that the connection itself holds.
     own_slot: Arc<Semaphore>,
+    /// One for each further stream that runs.
+    extra_slots: Arc<Mutex<Vec<OwnedSemaphorePermit>>>,
     active: watch::Sender<u32>,
     closed: CancellationToken,
+}
+
+/// A running stream's slot. Extra slots are released first, so that a watch that outlasts the other streams holds only one.
+struct StreamSlot<'a>(&'a Streams);
+
+impl Drop for StreamSlot<'_> {
+    fn drop(&mut self) {
+        let extra = self.0.extra_slots.lock().pop();
+        if extra.is_none() {
+            self.0.own_slot.add_permits(1);
+        }
+    }
 }
 
 impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Streams {
@@ -163,12 +179,17 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Streams
 }
 
 impl Streams {
-    async fn run(&self, stream: impl Future<Output = ()>) {
-        let _slot = tokio::select! {
+    async fn slot(&self) -> StreamSlot<'_> {
+        tokio::select! {
             biased;
-            slot = Arc::clone(&self.own_slot).acquire_owned() => slot.ok(),
-            slot = self.shared.slot() => slot,
-        };
+            Ok(slot) = self.own_slot.acquire() => slot.forget(),
+            slot = self.shared.slot() => self.extra_slots.lock().extend(slot),
+        }
+        StreamSlot(self)
+    }
+
+    async fn run(&self, stream: impl Future<Output = ()>) {
+        let _slot = self.slot().await;
         let backlog = watch::Sender::new(Backlog {
             pieces: 0,
             stall: self.shared.stall(),
@@ -415,6 +436,17 @@ mod tests {
         );
         drop(watches);
         assert_eq!(length(third.await).await, Some(2_000));
+    }
+
+    #[tokio::test]
+    async fn watch_that_outlasts_the_first_stream_holds_no_extra_slot() {
+        let rig = Rig::start().await;
+        let first = rig.get("watch").await;
+        let _second = rig.get("watch").await;
+        assert_eq!(rig.shared.slots.available_permits(), 0);
+        drop(first);
+        let spare = timeout(HEAD_TIMEOUT, rig.shared.slots.acquire()).await;
+        assert!(spare.is_ok());
     }
 
     #[tokio::test]
