@@ -4,10 +4,11 @@ use std::io;
 use std::time::Instant;
 
 use futures::future::OptionFuture;
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::client::Client;
-use super::limits::{MAX_COMMAND_BYTES, MAX_UNAUTHENTICATED_BYTES};
+use super::limits::{MAX_COMMAND_BYTES, MAX_UNAUTHENTICATED_BYTES, REFUSAL_GRACE};
 use super::reply::{Error, Reply};
 use super::request::{Decoder, ProtocolError};
 use super::session::{End, Session};
@@ -23,6 +24,9 @@ pub(super) async fn serve(client: Client, wire: Wire, stop: &CancellationToken) 
                 return Err(error);
             }
             session.into_wire().close(&reply).await
+        }
+        Err(End::Refused(reply)) => {
+            timeout(REFUSAL_GRACE, session.into_wire().close(&reply)).await?
         }
     }
 }

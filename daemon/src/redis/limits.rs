@@ -16,6 +16,8 @@ pub(super) const MAX_RUN_COMMANDS: usize = 256;
 pub(super) const MAX_RUN_BYTES: usize = 1 << 20;
 /// How long a new connection is spared when others wait to authenticate.
 pub(super) const AUTHENTICATION_GRACE: Duration = Duration::from_secs(1);
+/// How long a refused subscriber keeps its connection, so that it can read the error.
+pub(super) const REFUSAL_GRACE: Duration = Duration::from_millis(100);
 /// Idle time after which TCP checks that a client still exists.
 pub(super) const KEEPALIVE: Duration = Duration::from_secs(300);
 /// Longest pattern, channel or client name, in bytes.

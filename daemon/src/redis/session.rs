@@ -37,6 +37,8 @@ pub(super) enum End {
     Broken(io::Error),
     /// With a last reply.
     With(Reply),
+    /// With an error for a subscriber that found no capacity, and must not keep any.
+    Refused(Reply),
 }
 
 impl From<io::Error> for End {
@@ -474,7 +476,28 @@ impl Session {
         if matches!(control, Control::Auth | Control::Hello) {
             self.attach_caller();
         }
+        if matches!(control, Control::Subscribe | Control::PSubscribe) {
+            self.end_if_refused(spec.route, began, &replies)?;
+        }
         self.reply(spec.route, began, &replies).await
+    }
+
+    /// Ends a connection whose first subscription found no capacity. It would stay idle, and still count as a request.
+    fn end_if_refused(
+        &self,
+        route: &'static str,
+        began: Instant,
+        replies: &[Reply],
+    ) -> Result<(), End> {
+        let overload = Code::TooManyWatchers.status().0;
+        match replies {
+            [error] if error.status() == overload && self.subscriptions.count() == 0 => {
+                let metrics = &self.client.shared.service.metrics;
+                metrics.request(route, overload, began.elapsed());
+                Err(End::Refused(error.clone()))
+            }
+            _ => Ok(()),
+        }
     }
 
     async fn list(

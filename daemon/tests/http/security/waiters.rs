@@ -107,3 +107,25 @@ fn watches_of_many_databases_leave_memory_for_writes() {
         assert_writes_succeed(&node, &user);
     }
 }
+
+#[test]
+fn refused_redis_subscriber_is_disconnected() {
+    for has_token in [false, true] {
+        let node = start(256);
+        let user = application(&node, has_token);
+        let mut subscribers = Vec::new();
+        loop {
+            let mut client = login(&node, &user);
+            let reply = client.ask("SUBSCRIBE __keyspace@0__:quiet");
+            if reply.starts_with("-TRYAGAIN") {
+                assert!(reply.contains("limit of 48 watches"), "{reply}");
+                assert!(client.call("PING").is_err());
+                break;
+            }
+            assert!(reply.starts_with("[subscribe"), "{reply}");
+            subscribers.push(client);
+        }
+        assert!(subscribers.len() > 20);
+        assert_writes_succeed(&node, &user);
+    }
+}
