@@ -226,7 +226,7 @@ impl Daemon {
         let (jobs, router) = redis::Router::start(Arc::clone(&app.service));
         let server = Server::start_with(listener, app, config.tls).map_err(no_http)?;
         let tls = server.tls.as_ref().map(watch::Sender::subscribe);
-        let redis = redis.map(|listener| listener.serve(jobs, Arc::clone(&server.slots), tls));
+        let redis = redis.map(|listener| listener.serve(jobs, server.shared_slots.clone(), tls));
         http_port.iter().for_each(ChosenPort::save);
         let published = publish(&LocalNode {
             directory: kvdb.node().data_dir().to_owned(),

@@ -68,6 +68,17 @@ impl Shared {
     }
 }
 
+/// The server's connection slots, for another front end that shares them.
+#[derive(Clone)]
+pub(crate) struct ConnectionSlots(pub(super) Arc<Shared>);
+
+impl ConnectionSlots {
+    /// Waits for a slot, and closes idle HTTP connections if there is none.
+    pub(crate) async fn acquire(&self) -> Option<OwnedSemaphorePermit> {
+        self.0.slot().await
+    }
+}
+
 pub(super) struct Connection {
     pub(super) shared: Arc<Shared>,
     pub(super) client: Option<SocketAddr>,

@@ -27,4 +27,5 @@ mod trace;
 mod variants;
 
 pub use app::App;
+pub(crate) use connection::ConnectionSlots;
 pub use server::Server;

@@ -11,7 +11,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
 
 use super::app::App;
-use super::connection::{Connection, Shared, StallPolicy};
+use super::connection::{Connection, ConnectionSlots, Shared, StallPolicy};
 use super::stall::Timeouts;
 use super::tls;
 use crate::config::{DaemonConfig, TlsConfig};
@@ -24,7 +24,8 @@ pub struct Server {
     stop: watch::Sender<bool>,
     accepting: JoinHandle<()>,
     app: App,
-    pub(crate) slots: Arc<Semaphore>,
+    slots: Arc<Semaphore>,
+    pub(crate) shared_slots: ConnectionSlots,
     pub(crate) tls: Option<watch::Sender<TlsConfig>>,
 }
 
@@ -56,19 +57,20 @@ impl Server {
         drop(socket2::SockRef::from(&listener).listen(LISTEN_BACKLOG));
         let (stop, stopped) = watch::channel(false);
         let slots = Arc::new(Semaphore::new(app.service.budget.connections));
-        let shared = Shared {
+        let shared = Arc::new(Shared {
             app: app.clone(),
             policy,
             slots: Arc::clone(&slots),
             crowded: watch::Sender::new(()),
-        };
+        });
+        let shared_slots = ConnectionSlots(Arc::clone(&shared));
         let (tls, reloaded) = tls.map(watch::channel).unzip();
         let service = Arc::clone(&app.service);
         let files = tls.clone();
         let accepting = kvdb::task::spawn(async move {
             let renew = OptionFuture::from(files.map(|files| tls::renew(files, &service)));
             tokio::select! {
-                () = accept(listener, shared.into(), reloaded, stopped) => {}
+                () = accept(listener, shared, reloaded, stopped) => {}
                 Some(never) = renew => match never {},
                 never = monitor::run(&service) => match never {},
             }
@@ -79,6 +81,7 @@ impl Server {
             accepting,
             app,
             slots,
+            shared_slots,
             tls,
         })
     }

@@ -22,6 +22,7 @@ use super::script::{cache::Scripts, doubts::Doubts, log::StopLog};
 use super::shared::Shared;
 use super::wire::Wire;
 use crate::config::{RedisConfig, TlsConfig};
+use crate::http::ConnectionSlots;
 use crate::http::tls::trusts;
 use crate::limits::HEAD_TIMEOUT;
 
@@ -54,7 +55,7 @@ impl Listener {
     pub(crate) fn serve(
         self,
         router: Arc<Router>,
-        slots: Arc<Semaphore>,
+        slots: ConnectionSlots,
         tls: Option<watch::Receiver<TlsConfig>>,
     ) -> Server {
         let address = self.config.listen;
@@ -80,7 +81,7 @@ impl Listener {
 async fn accept(
     listener: TcpListener,
     shared: Arc<Shared>,
-    slots: Arc<Semaphore>,
+    slots: ConnectionSlots,
     tls: Option<watch::Receiver<TlsConfig>>,
     stop: CancellationToken,
 ) {
@@ -103,7 +104,7 @@ async fn accept(
         kvdb::internal::note_activity();
         // The semaphores are never closed.
         let seat = Arc::clone(&lobby).acquire_owned().await;
-        let slot = Arc::clone(&slots).acquire_owned().await;
+        let slot = slots.acquire().await;
         drop(stream.set_nodelay(true));
         drop(SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE)));
         let client = Client::new(Arc::clone(&shared), id, address);

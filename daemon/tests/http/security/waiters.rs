@@ -129,3 +129,19 @@ fn refused_redis_subscriber_is_disconnected() {
         assert_writes_succeed(&node, &user);
     }
 }
+
+#[test]
+fn redis_client_displaces_idle_http_connections() {
+    let node = start(256);
+    // As the clients of refused watches would leave them.
+    let connect = |_| TcpStream::connect(("127.0.0.1", node.http)).unwrap();
+    let _idle: Vec<_> = (0..96).map(connect).collect();
+    let mut writer = TcpStream::connect(redis::address(&node)).unwrap();
+    // Idle connections expire by themselves only after the whole timeout.
+    let timeout = daemon::limits::HEAD_TIMEOUT * 2 / 3;
+    writer.set_read_timeout(Some(timeout)).unwrap();
+    writer.write_all(&redis::encode(["SET", "a", "1"])).unwrap();
+    let mut reply = [0; 3];
+    writer.read_exact(&mut reply).unwrap();
+    assert_eq!(&reply, b"+OK");
+}
