@@ -33,9 +33,20 @@ async fn replica(service: &Service, name: &DatabaseName) -> Result<Replica, Prob
         Ok(database) => return Ok(Replica::Open(database)),
         Err(problem) => problem,
     };
-    let name = name.clone();
-    let cause = service.with_node(move |node| Ok(node.damage(&name)));
-    cause.await?.map(Replica::Corrupt).ok_or(problem)
+    let owned = name.clone();
+    let cause = service.with_node(move |node| Ok(node.damage(&owned)));
+    if let Some(cause) = cause.await? {
+        return Ok(Replica::Corrupt(cause));
+    }
+    // A copy whose merges fail cannot catch up, so it is not ready again until its repair.
+    let all = service.with_node(|node| node.databases()).await?;
+    if all.iter().any(|info| info.open && info.name == *name) {
+        let database = service.node.existing_database(name).await?;
+        if database.is_corrupt() {
+            return Ok(Replica::Open(database));
+        }
+    }
+    Err(problem)
 }
 
 pub(crate) async fn disagreements(

@@ -23,6 +23,13 @@ fn start_with(value: &str, extension: &str) -> DemoFleet {
     fleet.spawn_all();
     fleet.wait_holders(3);
     fleet[0].confirm("/k", value.to_owned(), "");
+    if extension == "sst" {
+        // These keep the rows that a start reads out of the corrupt block.
+        for n in 0..12 {
+            fleet[0].confirm(&format!("/a{n}"), "x".repeat(400), "");
+            fleet[0].confirm(&format!("/l{n}"), "x".repeat(400), "");
+        }
+    }
     fleet.0.wait_converged("demo");
     // Without history, it can send its copy only as rows.
     let compact = ["compact", "--max-bytes=0", "--min-age-seconds=0"];
@@ -84,17 +91,25 @@ fn member_reads_a_corrupt_value_elsewhere_and_reports_it_until_a_repair() {
 }
 
 #[test]
-fn member_that_cannot_merge_forwards_its_calls() {
-    let fleet = start_with("Zq8#Lw2@Xv5&", "sst");
+fn member_that_cannot_merge_forwards_its_calls_and_is_repaired_after_a_restart() {
+    let mut fleet = start_with("Zq8#Lw2@Xv5&", "sst");
     fleet[0].confirm("/k", "new", "");
     fleet[1].wait_condition("database_corrupt");
     fleet[1].confirm("/other", "1", "");
     for query in ["", "?stale=true"] {
         let path = harness::key_path("/other") + query;
         wait_for("the value", || {
-            fleet[1].get(&path).is_ok_and(|it| it.text() == "1")
+            fleet[1].get(&path).is_some_and(|it| it.text() == "1")
         });
     }
+    fleet[1].kill();
+    fleet[1].spawn();
+    fleet[1].wait_condition("database_corrupt");
+    let repair = ["verify", "--db=demo", "--repair", "--from", &fleet.ids[0]];
+    // It may still be connecting.
+    wait_for("the repair", || fleet[1].client(&repair).status.success());
+    fleet.wait_can_stop(0);
+    fleet.0.wait_converged("demo");
 }
 
 #[test]
