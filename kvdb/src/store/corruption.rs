@@ -130,7 +130,11 @@ impl RocksStore {
         !self.0.inner.corruption.causes.lock().is_empty()
     }
 
+    /// A replaced copy keeps its finding until its records are removed, since a compaction could still meet them.
     fn forget_replaced_copies(&self) {
+        if self.has_replaced_rows() {
+            return;
+        }
         let all = self.0.numbers.read();
         let mut causes = self.0.inner.corruption.causes.lock();
         causes.retain(|place, _| match place {

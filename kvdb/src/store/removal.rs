@@ -236,6 +236,11 @@ impl RocksStore {
                     batch.delete_cf(handle, key);
                     large = batch.len() > DROP_PIECE_RECORDS || bytes > DROP_PIECE_BYTES;
                 }
+                // The rewrite below reads no blob file. Without it, a later compaction could move the corrupt value before it sees the
+                // tombstone.
+                Err(error) if family == Family::Values && !error.to_string().contains(".sst") => {
+                    large = true;
+                }
                 Err(_) => readable = false,
             }
         }

@@ -297,6 +297,24 @@ fn merge_reports_a_corrupt_blob_and_leaves_the_store_writable() {
 }
 
 #[test]
+fn removal_leaves_no_reference_to_a_corrupt_blob() {
+    let mut fixture = Fixture::new();
+    let mut other = Writer::new(&fixture.store, "other");
+    other.put(&mut fixture.store, "/kept", &noise(1, 2_000));
+    fixture.put("/corrupt", &noise(2, 20_000));
+    fixture.store.0.flush().unwrap();
+    let mut blobs = on_disk(fixture.store.path(), "blob").unwrap();
+    let (_, blob) = blobs.pop_first().unwrap();
+    let mut bytes = std::fs::read(&blob).unwrap();
+    bytes[10_000] ^= 1;
+    std::fs::write(blob, bytes).unwrap();
+    fixture.store.drop_database(&name("demo")).unwrap().unwrap();
+    fixture.store.remove_dropped().unwrap();
+    let (live, _) = fixture.store.blob_bytes().unwrap();
+    assert!(live < 20_000, "{live}");
+}
+
+#[test]
 fn finding_outlasts_a_snapshot_that_keeps_the_values() {
     let mut fixture = with_corrupt_blob();
     let database = fixture.writer.replica.database();
