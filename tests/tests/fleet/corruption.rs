@@ -22,7 +22,7 @@ fn start_with(value: &str, extension: &str) -> DemoFleet {
     let mut fleet = DemoFleet::with_defaults(3);
     fleet.spawn_all();
     fleet.wait_holders(3);
-    fleet[0].confirm("/k", value.to_owned(), "");
+    fleet[0].confirm("/k", value, "");
     if extension == "sst" {
         // These keep the rows that a start reads out of the corrupt block.
         for n in 0..12 {
