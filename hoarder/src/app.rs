@@ -5,6 +5,8 @@ mod builder;
 mod dag;
 mod database;
 mod error;
+mod file_store;
+mod files;
 #[cfg(feature = "json")]
 mod json;
 mod name;
@@ -36,6 +38,7 @@ pub use builder::Builder;
 pub use database::{Database, Stream};
 use error::Because as _;
 pub use error::Error;
+pub use files::OpenFile;
 #[cfg(feature = "json")]
 pub use json::Json;
 use kvdb::internal::sharing::Subscribed;

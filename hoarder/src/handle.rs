@@ -2,6 +2,7 @@
 
 mod barrier;
 mod catalog;
+mod files;
 mod split;
 pub(crate) mod trash;
 pub(crate) mod undo;
@@ -13,6 +14,7 @@ use std::time::{Duration, Instant};
 use crdt::internal::partition::Layouts;
 use crdt::{DatabaseId, DatabaseName, PartitionError, Partitioning, Prefix, WallTime};
 use futures::future::{join_all, try_join_all};
+use hoarder_proto::internal::files::FileError;
 use hoarder_proto::internal::{Ordering, Outcome};
 use kvdb::internal::Partitions;
 use kvdb::{
@@ -121,6 +123,8 @@ pub enum CallError {
     Holders(#[from] HoldersError),
     #[error(transparent)]
     NoTrash(#[from] trash::NoTrash),
+    #[error(transparent)]
+    File(#[from] FileError),
     #[error("the undo of a prefix needs the time since which its keys were lost")]
     UndoNeedsTime,
 }

@@ -58,6 +58,7 @@ pub mod internal {
     pub use crate::read::partitions::add_stats;
     pub use crate::read::pattern::{DatabaseCursor, PatternUpdate, PatternWatch};
     pub use crate::salvage::SalvageFile;
+    pub use hoarder_proto::internal::files;
     pub use hoarder_proto::internal::{
         Fault, JobTicket, Offer, Resolution, Round, Sequel, Verdict,
     };
@@ -73,8 +74,8 @@ pub use kvdb::internal::SalvagedWrites;
 #[cfg(feature = "json")]
 pub use app::Json;
 pub use app::{
-    BatchBuilder, Builder, Change, Database, Db, DbError, Error, ErrorKind, Event, Kvdb, Start,
-    Stream, Update,
+    BatchBuilder, Builder, Change, Database, Db, DbError, Error, ErrorKind, Event, Kvdb, OpenFile,
+    Start, Stream, Update,
 };
 #[doc(inline)]
 pub use crdt::{PartitionError, Partitioning};
@@ -84,6 +85,10 @@ pub use handle::trash::{Loss, LostValue};
 pub use handle::undo::{Since, SkipReason, SkippedKey, UndoOptions, Undone};
 #[doc(inline)]
 pub use hoarder_proto::Durability;
+#[doc(inline)]
+pub use hoarder_proto::internal::files::{
+    FileInfo, FileVersion, RemovedFile, UnfinishedUpload, Uploaded,
+};
 #[doc(inline)]
 pub use kvdb::ExcludedWrite;
 #[doc(inline)]

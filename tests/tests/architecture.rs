@@ -50,7 +50,7 @@ const LAYERS: [(&str, &[&str], &str); 7] = [
     (
         "hoarder/proto/src",
         &["crate"],
-        "names sequencing barrier read wire placement registry membership links reconcile claims routing \
+        "files names sequencing barrier read wire placement registry membership links reconcile claims routing \
          replicas join recovery interface controller member",
     ),
     (

@@ -139,7 +139,9 @@ pub enum WriteRefusal {
         ops: usize,
     },
     /// A value exceeds the size limit.
-    #[error("the value has {bytes} bytes, the limit is {MAX_VALUE_BYTES}")]
+    #[error(
+        "the value has {bytes} bytes, the limit is {MAX_VALUE_BYTES}; store larger data as a file, with `kvdb file put` or `put_file`"
+    )]
     ValueTooLarge {
         /// Its length.
         bytes: usize,

@@ -329,6 +329,24 @@ impl Client {
         )
     }
 
+    /// Makes one attempt at a put with a body of any size.
+    pub(crate) fn put_stream(
+        &self,
+        path: &str,
+        body: &mut dyn std::io::Read,
+    ) -> Result<Response<Body>, ClientError> {
+        let call = Call {
+            reads: false,
+            method: Method::PUT,
+            path,
+            kind: "application/octet-stream",
+            header: None,
+            body: &[],
+        };
+        let body = SendBody::from_reader(body);
+        self.attempt_with(self.current_server(), Timing::default(), &call, body)
+    }
+
     /// Makes one attempt at a read without a body.
     pub(crate) fn get_once(
         &self,
@@ -477,7 +495,7 @@ impl Client {
         let config = self.agent.configure_request(request);
         let is_stream = matches!(
             crate::url::route(call.path),
-            Some("list" | "conflicts" | "watch")
+            Some("list" | "conflicts" | "watch" | "files")
         );
         // A deadline limits only the start of a stream.
         let config = if is_stream {

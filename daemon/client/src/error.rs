@@ -178,7 +178,10 @@ impl ClientError {
         if size <= limit {
             return Ok(());
         }
-        let detail = format!("the {part} exceeds the limit of {limit} bytes");
+        let mut detail = format!("the {part} exceeds the limit of {limit} bytes");
+        if code == Code::ValueTooLong {
+            detail.push_str("; store larger data as a file, with `put_file`");
+        }
         Err(Self::from(Problem {
             limit: Some(limit),
             ..Problem::new(code, detail)

@@ -36,6 +36,7 @@ mod deadline;
 mod delay;
 pub mod encoding;
 mod error;
+mod files;
 mod fleet_id;
 mod groups;
 mod holder;
@@ -84,6 +85,7 @@ pub use database::{
     encode, new_request,
 };
 pub use error::{ClientError, FailedCondition};
+pub use files::FileReader;
 pub use lease::{Lease, Registration};
 pub use local_map::LocalMap;
 pub use metadata::Metadata;

@@ -134,5 +134,7 @@ impl<'a> Collector<'a> {
 }
 
 pub(crate) fn too_large(bytes: u64) -> String {
-    format!("the value has {bytes} bytes, the limit is {MAX_VALUE_BYTES}")
+    format!(
+        "the value has {bytes} bytes, the limit is {MAX_VALUE_BYTES}; store it with `kvdb file put`"
+    )
 }

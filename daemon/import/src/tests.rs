@@ -255,7 +255,7 @@ fn directory_import_reads_files_and_reports_the_rest() {
             "/a/.b c=x\n",
             "/a/empty: empty directory skipped",
             "/loop: symbolic link skipped",
-            "error: /big: the value has 1048577 bytes, the limit is 1048576"
+            "error: /big: the value has 1048577 bytes, the limit is 1048576; store it with `kvdb file put`"
         ]
     );
 }

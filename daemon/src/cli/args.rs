@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use clap::{Parser, Subcommand};
 
 use super::{
-    backup, batch, car, compact, console, counter, dag, database, export, fleet, groups, help,
-    import, invite, key, lint, list, lock, node, purge, quarantine, recover, relay, replicas,
+    backup, batch, car, compact, console, counter, dag, database, export, file, fleet, groups,
+    help, import, invite, key, lint, list, lock, node, purge, quarantine, recover, relay, replicas,
     resolve, salvage, serve, server_flags, siblings, status, test_cluster, token, trash, tree,
     undo, verify, wait, watch,
 };
@@ -64,6 +64,9 @@ pub(super) enum Command {
     /// Delete a key
     #[command(visible_alias = "del")]
     Rm(key::RmArgs),
+    /// Store, download, list or delete files of up to 16 GiB
+    #[command(subcommand, arg_required_else_help = false, after_help = file::EXAMPLES)]
+    File(file::FileCommand),
     /// List the deleted and replaced values that this node keeps
     #[command(after_help = trash::EXAMPLES)]
     Trash(trash::TrashArgs),

@@ -8,7 +8,7 @@ const COMMON: &str = "peer put get ls rm share subscribe subscribers conflicts r
 /// The other commands, by task.
 const GROUPS: &[(&str, &str)] = &[
     ("Read", "watch tree count history siblings"),
-    ("Write", "batch touch counter lock purge wait"),
+    ("Write", "file batch touch counter lock purge wait"),
     ("Sharing", "tickets pause unsubscribe peers relay"),
     ("Fleet", "invite members replicas placement drain fleet"),
     ("Databases", "db databases drop heads dag"),

@@ -111,7 +111,7 @@ pub(super) fn put(args: &PutArgs) -> Result<(), Failure> {
     let value = value(args)?;
     if value.len() > MAX_VALUE_BYTES {
         return Err(Failure::bad_input(format!(
-            "the value exceeds the limit of {MAX_VALUE_BYTES} bytes"
+            "the value exceeds the limit of {MAX_VALUE_BYTES} bytes; store larger data as a file, with `kvdb file put KEY PATH`"
         )));
     }
     let id = args.conditions.request.begin();

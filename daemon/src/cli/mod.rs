@@ -16,6 +16,7 @@ mod durations;
 mod export;
 mod exposed;
 mod failure;
+mod file;
 mod fleet;
 mod groups;
 mod health;
@@ -122,6 +123,7 @@ fn execute(command: Command) -> Result<ExitCode, Failure> {
         Command::Touch(args) => key::touch(&args),
         Command::Rm(args) if args.recursive => purge::rm_recursive(&args),
         Command::Rm(args) => key::rm(&args),
+        Command::File(command) => file::file(&command),
         Command::Trash(args) => trash::trash(&args),
         Command::Undo(args) => undo::undo(&args),
         Command::Purge(args) => purge::purge(&args),

@@ -21,7 +21,7 @@ Examples:
   kvdb undo -r /notes --since 10m
   kvdb undo -r /notes --since 2025-06-01T09:30:00+02:00
 
-Takes the values from this node's trash; see `kvdb trash`. It deletes no key.
+Takes the values from this node's trash; see `kvdb trash`. A file counts as one value. It deletes no key.
 Exits with 1 if the trash has no such value, or a key was skipped.";
 
 #[derive(Args)]

@@ -59,7 +59,10 @@ impl Upload {
             .map(|Queued(charge)| charge)
             .transpose()?;
         let too_long = || {
-            let detail = format!("the body exceeds the limit of {limit} bytes");
+            let mut detail = format!("the body exceeds the limit of {limit} bytes");
+            if code == Code::ValueTooLong {
+                detail.push_str("; store larger data as a file, with PUT /v1/databases/{db}/files/{key} or `kvdb file put`");
+            }
             Problem::new(code, detail).with_limit(limit)
         };
         let declared = usize::try_from(self.body.lock().size_hint().lower());

@@ -1,6 +1,8 @@
 //! Conditional request headers. An unsupported condition is an error, since ignoring it could lose
 //! an update.
 
+use std::fmt::Display;
+
 use axum::http::Method;
 use axum::http::header::{self, HeaderMap, HeaderName};
 use crdt::{Condition, Dot};
@@ -30,12 +32,17 @@ pub(super) fn reject(method: &Method, headers: &HeaderMap) -> Result<(), Problem
 
 /// Evaluates `If-Match` on a get.
 pub(super) fn check_read(headers: &HeaderMap, dot: Dot) -> Result<(), Problem> {
+    check_tag(headers, dot).map_err(|problem| problem.with_current(Some(dot)))
+}
+
+/// As [`check_read`], for any `ETag`.
+pub(super) fn check_tag(headers: &HeaderMap, current: impl Display) -> Result<(), Problem> {
     let mut tags = tags(headers, header::IF_MATCH).peekable();
-    if tags.peek().is_none() || tags.any(|tag| tag == "*" || tag == format!("\"{dot}\"")) {
+    if tags.peek().is_none() || tags.any(|tag| tag == "*" || tag == format!("\"{current}\"")) {
         return Ok(());
     }
-    let detail = format!("if-match does not name the current ETag \"{dot}\"");
-    Err(Problem::new(Code::ConditionFailed, detail).with_current(Some(dot)))
+    let detail = format!("if-match does not name the current ETag \"{current}\"");
+    Err(Problem::new(Code::ConditionFailed, detail))
 }
 
 /// Whether `If-None-Match` names this dot. Weak tags match too.

@@ -16,6 +16,7 @@ mod head_timer;
 mod headers;
 mod http2;
 mod params;
+mod range;
 mod response;
 mod revocation;
 mod route;

@@ -196,7 +196,7 @@ impl<'a> Arguments<'a> {
             value if value.len() <= MAX_VALUE_BYTES => Ok(value),
             value => {
                 let detail = format!(
-                    "the value has {} bytes, the limit is {MAX_VALUE_BYTES}",
+                    "the value has {} bytes, the limit is {MAX_VALUE_BYTES}; store larger data as a file, with `kvdb file put`",
                     value.len()
                 );
                 Err(Problem::new(Code::ValueTooLong, detail).into())

@@ -73,6 +73,7 @@ impl Service {
             CallError::Delete(error) => error.into(),
             CallError::Drop(error) => error.into(),
             CallError::Holders(error) => error.into(),
+            CallError::File(error) => error.into(),
             CallError::NoTrash(cause) => cause.into(),
             CallError::UndoNeedsTime => {
                 Problem::bad_request(format!("{error}; specify since_ms= or within_ms="))

@@ -17,6 +17,8 @@ pub(crate) mod databases;
 pub(crate) mod edge;
 mod errors;
 mod exposition;
+mod file_store;
+pub(crate) mod files;
 pub(crate) mod fleet;
 mod fleet_id;
 pub(crate) mod grant;

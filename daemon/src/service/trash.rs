@@ -5,6 +5,7 @@ use std::time::UNIX_EPOCH;
 
 use crdt::WallTime;
 use hoarder::internal::NoTrash;
+use hoarder::internal::files::restore;
 use hoarder::{LostValue, Undone};
 use kvdb::internal::trash::TrashPosition;
 use kvdb::{DatabaseName, Key, Selection};
@@ -14,6 +15,7 @@ use kvdb_client::problem::Outcome;
 use super::auth::Caller;
 use super::backend::Service;
 use super::budget::Resource;
+use super::file_store::CallerFiles;
 use super::grant::Target;
 use super::write::{IndependentWrite, Write};
 use crate::config::Scope;
@@ -120,7 +122,7 @@ pub(crate) async fn undo(write: &Write<'_>, undo: &Undo) -> Result<api::UndoPage
     let name = &write.database;
     let service = authorize(caller, name, &undo.selection)?;
     caller.check_scope(Scope::Write)?;
-    let _slot = caller.slot(Resource::Listings).await?;
+    let slot = caller.slot(Resource::Listings).await?;
     let options = write.options(service)?;
     let page = service.database(name).undo_page(undo, options).await;
     let mut page = page.map_err(|error| service.problem(name, error))?;
@@ -145,6 +147,15 @@ pub(crate) async fn undo(write: &Write<'_>, undo: &Undo) -> Result<api::UndoPage
                 failure = Some(problem);
             }
             Err(_) => {}
+        }
+    }
+    if let Some(lost) = page.file.as_ref().filter(|_| failure.is_none()) {
+        // The file's own listings need slots.
+        drop(slot);
+        let store = CallerFiles::writing(write);
+        match Box::pin(restore(&store, lost, undo.overwrite)).await {
+            Ok(restored) => page.undone.record_file(lost, restored),
+            Err(problem) => failure = Some(problem),
         }
     }
     match failure {

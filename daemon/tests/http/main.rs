@@ -21,6 +21,7 @@ mod dag;
 mod docs;
 mod embedded;
 mod errors;
+mod files;
 mod fleet;
 mod health;
 mod keys;

@@ -10,6 +10,7 @@ pub mod claims;
 pub mod controller;
 mod counter;
 pub mod db;
+mod files;
 mod ids;
 mod interface;
 pub mod join;
@@ -36,6 +37,11 @@ pub mod internal {
     /// The protocol levels that a simulated member can announce.
     pub const LEVELS: std::ops::RangeInclusive<u64> =
         crate::registry::QUORUM_CHECK_LEVEL..=crate::registry::CURRENT_LEVEL;
+
+    /// The rules of files.
+    pub mod files {
+        pub use crate::files::*;
+    }
 
     pub use kvdb_proto::clock::internal::BootClockReading;
 

@@ -4,6 +4,7 @@ use std::error::Error as StdError;
 use std::fmt;
 
 use ErrorKind::{Closed, Failed, Invalid, MaybeWritten, NoDatabase, Unavailable};
+use hoarder_proto::internal::files::FileError;
 use hoarder_proto::internal::kind_of_write;
 use kvdb::{
     Batch, CloseError, DatabaseName, DatabaseNameError, DeleteError, Key, KeyError,
@@ -147,6 +148,7 @@ impl From<CallError> for Error {
             CallError::FleetDelete(error) => error.into(),
             CallError::Holders(error) => Invalid.because(error),
             CallError::NoTrash(_) | CallError::UndoNeedsTime => Invalid.because(error),
+            CallError::File(error) => error.into(),
             CallError::Drop(error) => Failed.because(error),
             CallError::Fleet(failure, diagnosis) => Self {
                 diagnosis,
@@ -188,6 +190,7 @@ impl From<CounterError> for Error {
 }
 
 classify! {
+    FileError { error => error.kind(), }
     KeyError { _ => Invalid, }
     PartitionError { _ => Invalid, }
     DatabaseNameError { _ => Invalid, }

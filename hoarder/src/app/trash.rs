@@ -1,9 +1,11 @@
 //! The trash and undo of a [`Database`].
 
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
+use hoarder_proto::internal::files::restore;
 use kvdb::{Key, Prefix, Selection};
 
 use super::error::Because as _;
+use super::file_store::EmbeddedFiles;
 use super::{Database, Error, ErrorKind, Stream};
 use crate::handle::trash::{LostValue, MAX_TRASH_PAGE, TrashPage, TrashQuery};
 use crate::handle::undo::{Undo, UndoOptions, Undone};
@@ -48,7 +50,7 @@ impl Database {
         Ok(first.chain(later.try_flatten()).boxed())
     }
 
-    /// Puts back the last value that a key has lost. If the key has a value now, it is skipped unless the options say otherwise.
+    /// Puts back the last value or file that a key has lost. If the key has a value now, it is skipped unless the options say otherwise.
     pub async fn undo(&self, key: &str, options: UndoOptions) -> Result<Undone, Error> {
         self.run_undo(Undo::new(Key::parse(key)?.into(), options))
             .await
@@ -95,7 +97,15 @@ impl Database {
                 Err(_) => {}
             }
         }
-        failure.map_or(Ok(()), Err)
+        if let Some(error) = failure {
+            return Err(error);
+        }
+        if let Some(lost) = &page.file {
+            let store = EmbeddedFiles(self.clone());
+            let restored = Box::pin(restore(&store, lost, undo.overwrite)).await?;
+            undone.record_file(lost, restored);
+        }
+        Ok(())
     }
 
     /// Erases this database's values from this node's trash, and returns their number. Other nodes keep theirs.

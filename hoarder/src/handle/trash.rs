@@ -3,6 +3,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
+use hoarder_proto::internal::files::FileKey;
 use kvdb::internal::trash::{LossKind, TrashPosition, TrashedValue};
 use kvdb::{Database, Dot, Key, PeerId, Prefix, Selection};
 use kvdb_proto::identity::peer_of;
@@ -13,6 +14,8 @@ use super::{CallError, Databases, Handle};
 pub const MAX_TRASH_PAGE: usize = 1_000;
 /// A page ends once its values reach this size.
 const PAGE_BYTES: usize = 1 << 20;
+/// Bounds the memory for the lost values of one key.
+const MAX_LOST_BYTES: u64 = 16 << 20;
 
 /// Why a node has no trash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -150,6 +153,30 @@ fn position(lost: &TrashedValue) -> TrashPosition {
     }
 }
 
+/// The heads that a file has lost, without the bytes of large ones.
+pub(super) async fn lost_heads(
+    copy: &Database,
+    file: &FileKey,
+) -> Result<Vec<TrashedValue>, CallError> {
+    let end = file.end();
+    let mut heads = Vec::new();
+    let mut after = Some(TrashPosition {
+        key: file.start(),
+        dot: Dot {
+            replica: crdt::ReplicaId([0; 16]),
+            seq: 0,
+        },
+    });
+    while let Some(start) = after.filter(|position| position.key < end) {
+        let page = copy.list_trash(file.prefix().into(), Some(start), MAX_TRASH_PAGE, false);
+        let mut page = page.await?;
+        after = page.last().map(position);
+        page.retain(|lost| FileKey::of_head(&lost.key).as_ref() == Some(file));
+        heads.extend(page);
+    }
+    Ok(heads)
+}
+
 impl Databases {
     /// Checks that this node has a trash.
     ///
@@ -188,6 +215,22 @@ impl Handle<'_> {
             next,
             entries: entries.into_iter().map(LostValue::from).collect(),
         })
+    }
+
+    /// The values that a key has lost, with their bytes, up to about 16 MiB.
+    pub async fn lost_values(&self, key: &Key) -> Result<Vec<TrashedValue>, CallError> {
+        let copy = self.all.copies.open(self.parts()?.of_key(key)).await?;
+        let mut values: Vec<TrashedValue> = Vec::new();
+        while values.iter().map(|lost| u64::from(lost.len)).sum::<u64>() < MAX_LOST_BYTES {
+            let after = values.last().map(position);
+            let more = copy.list_trash(key.clone().into(), after, MAX_TRASH_PAGE, true);
+            let more = more.await?;
+            if more.is_empty() {
+                break;
+            }
+            values.extend(more);
+        }
+        Ok(values)
     }
 
     /// Erases the database's entries from this node's trash, and returns their number.

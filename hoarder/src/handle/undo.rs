@@ -2,14 +2,17 @@
 //!
 //! **The rule.** An undo puts a value back if its key is absent, or with `overwrite` if the key still has the winner that the undo has
 //! read. It skips every other key, and deletes none. The front end sends the puts through its ordinary write path.
+//!
+//! A file counts as one value. It ends its page, and the front end restores it by the rules of files.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crdt::WallTime;
+use hoarder_proto::internal::files::{FileKey, LostFile, Restored};
 use kvdb::internal::trash::{TrashedValue, UndoChoice, UndoValues};
 use kvdb::{Batch, Database, Key, Op, ReadError, Selection};
 
-use super::trash::MAX_TRASH_PAGE;
+use super::trash::{MAX_TRASH_PAGE, lost_heads};
 use super::{CallError, Handle};
 use crate::{WriteOptions, new_request};
 
@@ -139,6 +142,21 @@ impl Undone {
         }
     }
 
+    /// Counts a file.
+    #[doc(hidden, alias = "internal")]
+    pub fn record_file(&mut self, lost: &LostFile, restored: Restored) {
+        let key = lost.file.key().clone();
+        self.other_values
+            .extend(lost.has_other_versions.then(|| key.clone()));
+        match restored {
+            Restored::Written => self.restored += 1,
+            Restored::Unchanged => self.unchanged += 1,
+            Restored::HasVersion => self.skip(key, SkipReason::HasValue),
+            Restored::Changed => self.skip(key, SkipReason::Changed),
+            Restored::NotWhole => self.skip(key, SkipReason::ValueMissing),
+        }
+    }
+
     fn skip(&mut self, key: Key, reason: SkipReason) {
         self.skipped.push(SkippedKey { key, reason });
     }
@@ -176,6 +194,8 @@ pub struct UndoPage {
     pub keys: Vec<Key>,
     /// The conditional put of each of those keys.
     pub puts: Vec<Batch>,
+    /// The file to restore after those puts.
+    pub file: Option<LostFile>,
     /// The result for the keys that get no write.
     pub undone: Undone,
     /// `None` on the last page.
@@ -214,6 +234,25 @@ impl UndoPage {
     }
 }
 
+/// Ends a page before the first key that belongs to a file, and returns that file. The undo of one key also covers the file at that key.
+/// If it names a chunk, it restores that chunk alone, which repairs a file after a stray write.
+fn split_off_file(selection: &Selection, values: &mut UndoValues) -> Option<FileKey> {
+    let (end, file) = match selection {
+        Selection::Key(key) => match FileKey::of_head(key) {
+            Some(file) => (0, file),
+            None => return FileKey::new(key.clone()).ok(),
+        },
+        Selection::Prefix(_) => {
+            let mut chosen = values.chosen.iter().enumerate();
+            chosen.find_map(|(at, lost)| Some((at, FileKey::of_part(&lost.key)?)))?
+        }
+    };
+    values.chosen.truncate(end);
+    let last = values.chosen.last().map(|lost| &lost.key);
+    values.with_other_values.retain(|key| Some(key) <= last);
+    Some(file)
+}
+
 impl Handle<'_> {
     /// Plans the next page of an undo. It takes the partitions in turn, and [`Undo::after`] shows which one it has reached.
     ///
@@ -240,9 +279,10 @@ impl Handle<'_> {
             let copy = self.all.copies.open(part).await?;
             let selection = undo.selection.clone();
             let values = copy.choose_from_trash(selection, choice, after.take(), MAX_TRASH_PAGE);
-            let values = values.await?;
+            let mut values = values.await?;
+            let file = split_off_file(&undo.selection, &mut values);
             is_incomplete |= values.is_incomplete;
-            if values.chosen.is_empty() {
+            if values.chosen.is_empty() && file.is_none() {
                 continue;
             }
             let overwrite = undo.overwrite;
@@ -250,6 +290,14 @@ impl Handle<'_> {
             let plan = move || UndoPage::plan(&reader, values, overwrite);
             let planned = kvdb::task::spawn_blocking(plan).await;
             let mut page = planned.map_err(|_| ReadError::Closed)??;
+            if let Some(file) = file {
+                page.next = Some(file.end());
+                page.file = LostFile::choose(file.clone(), lost_heads(&copy, &file).await?, choice);
+            }
+            if let Some(head) = page.file.as_ref().and_then(|lost| lost.heads.first()) {
+                let head = copy.choose_from_trash(head.key.clone().into(), choice, None, 1);
+                is_incomplete |= head.await?.is_incomplete;
+            }
             page.next = page.next.filter(|_| is_prefix);
             page.undone.incomplete = is_incomplete;
             // These values may come from an earlier undo that timed out before other nodes had them.

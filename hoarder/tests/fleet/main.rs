@@ -6,6 +6,7 @@ mod api;
 mod app;
 mod app_calls;
 mod counters;
+mod files;
 mod join;
 mod names;
 mod partitions;

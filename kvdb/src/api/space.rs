@@ -128,6 +128,19 @@ impl Disks<'_> {
         self.0.inner().shards.warn_below.store(bytes, Relaxed);
     }
 
+    /// The bytes that new values of a database can take before its disk refuses puts. Blocks the thread.
+    ///
+    /// # Errors
+    /// As [`Node::free_bytes`].
+    pub fn spare_bytes(self, name: &DatabaseName) -> Result<u64, ReadError> {
+        let space = self.0.inner().shards.space_for(name)?;
+        Ok(match space.reserve {
+            // The disk does not report its size.
+            0 => u64::MAX,
+            _ => space.free.saturating_sub(space.needed()),
+        })
+    }
+
     /// As [`Node::free_bytes`], but 0 if the disk refuses puts.
     ///
     /// # Errors

@@ -2,6 +2,7 @@
 
 mod database;
 mod defaults;
+mod files;
 mod lanes;
 mod lease;
 mod local_map;

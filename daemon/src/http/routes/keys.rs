@@ -283,7 +283,7 @@ async fn siblings(call: Call) -> ReadResult<Response> {
     Ok(siblings.map(|siblings| json_list(&empty, siblings)))
 }
 
-fn key(call: &Call) -> Result<Key, Problem> {
+pub(super) fn key(call: &Call) -> Result<Key, Problem> {
     let detail = match (call.path("{key}")?.as_deref(), call.params.text(KEY)) {
         (Some(text), None) | (None, Some(text)) => return Ok(Key::parse(text)?),
         (Some(_), Some(_)) => "give the key in the path or in ?key=, not both",

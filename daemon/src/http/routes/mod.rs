@@ -3,6 +3,7 @@
 mod car;
 mod databases;
 pub(super) mod direct;
+mod files;
 mod fleet;
 mod groups;
 mod invitations;
@@ -32,6 +33,7 @@ use crate::config::Scope::Read;
 pub(super) fn all() -> OpenApiRouter {
     let groups = [
         keys::all(),
+        files::all(),
         many::all(),
         streams::all(),
         databases::all(),

@@ -78,6 +78,21 @@ impl Quotas {
 }
 
 impl Service {
+    /// Refuses an upload that would grow its database beyond the quota. Its chunks are still checked one by one.
+    pub(super) async fn check_quota_for(
+        &self,
+        name: &DatabaseName,
+        bytes: u64,
+    ) -> Result<(), Problem> {
+        let name = &name.base_name();
+        let quota = self.quotas.0.read().get(name).cloned();
+        let Some(quota) = quota.filter(|_| bytes > 0) else {
+            return Ok(());
+        };
+        let bytes = usize::try_from(bytes).unwrap_or(usize::MAX / 2);
+        Box::pin(quota.require(self, name, bytes)).await
+    }
+
     /// Refuses a batch that would grow its database beyond the quota.
     pub(super) async fn check_quota(
         &self,
@@ -116,6 +131,15 @@ impl Quota {
         if growth == 0 {
             return Ok(());
         }
+        self.require(service, name, growth).await
+    }
+
+    async fn require(
+        &self,
+        service: &Service,
+        name: &DatabaseName,
+        growth: usize,
+    ) -> Result<(), Problem> {
         let Err(used) = self.reserve(service, name, growth).await? else {
             return Ok(());
         };

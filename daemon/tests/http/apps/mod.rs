@@ -1,7 +1,6 @@
 //! Support for applications: the examples, claims, `kvdb lint` and the test cluster.
 
 mod cluster;
-mod files;
 mod interleave;
 mod registry;
 mod tools;

@@ -1,0 +1,212 @@
+//! Runs the rules of files for a caller. An operation authorizes the file first, because even a put reads its keys.
+
+use std::time::Duration;
+
+use futures::stream::{BoxStream, StreamExt as _};
+use hoarder::internal::files::{
+    CHUNKS_REMAIN, FileError, FileKey, FileStore, MAX_FILE_BYTES, MAX_FILE_KEY_BYTES, Owner, Scan,
+    TrashStore, UPLOAD_STOPPED,
+};
+use hoarder::read::{ReadFailure, Reader};
+use kvdb::internal::trash::TrashedValue;
+use kvdb::{Batch, DatabaseName, Dot, Entry, Key, Op};
+use kvdb_client::{Durability, ReadOptions};
+
+use super::auth::Caller;
+use super::backend::Service;
+use super::budget::Call;
+use super::errors::{ReadProblem, blocking};
+use super::read::Read;
+use super::write::{Ordering, Write};
+use crate::problem::{Code, Outcome, Problem};
+
+/// It owns its parts, because a download outlives its handler.
+#[derive(Clone)]
+pub(super) struct CallerFiles {
+    caller: Caller,
+    database: DatabaseName,
+    reads: ReadOptions,
+    durability: Option<Durability>,
+    attempt: bool,
+}
+
+impl CallerFiles {
+    pub(super) fn reading(read: &Read<'_>) -> Self {
+        Self {
+            caller: read.caller.clone(),
+            database: read.database.clone(),
+            reads: read.options.clone(),
+            durability: None,
+            attempt: false,
+        }
+    }
+
+    pub(super) fn writing(write: &Write<'_>) -> Self {
+        // A write that needs no quorum must not wait for one to read.
+        let is_local = matches!(write.durability, Some(Durability::Local));
+        let reads = ReadOptions {
+            deadline: write.deadline,
+            stale: write.attempt || is_local,
+            ..ReadOptions::default()
+        };
+        Self {
+            caller: write.caller.clone(),
+            database: write.database.clone(),
+            reads,
+            durability: write.durability,
+            attempt: write.attempt,
+        }
+    }
+
+    fn service(&self) -> &Service {
+        self.caller.unauthenticated()
+    }
+
+    fn writer(&self) -> Write<'_> {
+        Write {
+            caller: &self.caller,
+            database: self.database.clone(),
+            durability: self.durability,
+            request: None,
+            deadline: self.reads.deadline,
+            attempt: self.attempt,
+        }
+    }
+
+    async fn reader(&self) -> Result<Reader, Problem> {
+        let reader = self.service().reader(&self.database, &self.reads).await?;
+        Ok(match self.reads.at {
+            Some(dot) => reader.at(dot, self.reads.wait.unwrap_or(DEFAULT_WAIT)),
+            None => reader,
+        })
+    }
+
+    fn problem(&self, failure: ReadFailure) -> Problem {
+        *ReadProblem::new(&self.database, failure).problem
+    }
+}
+
+const DEFAULT_WAIT: Duration = Duration::from_millis(crate::limits::DEFAULT_WAIT_MS);
+
+impl FileStore for CallerFiles {
+    type Error = Problem;
+    type Entries = BoxStream<'static, Result<Entry, Problem>>;
+
+    fn owner(&self) -> Owner {
+        self.service().databases().upload_owner()
+    }
+
+    fn random(&self) -> u64 {
+        rand::random()
+    }
+
+    async fn scan(&self, scan: Scan) -> Result<Self::Entries, Problem> {
+        let reader = self.reader().await?;
+        let keys = scan.prefix.clone().into();
+        let slot = self.caller.admit(Call::Listing, &self.database, &keys);
+        let slot = slot.await?;
+        let entries = reader.scan(scan).await;
+        let entries = entries.map_err(|failure| self.problem(failure))?;
+        let caller = self.caller.clone();
+        let checked = entries.map(move |entry| {
+            let _held_by_the_stream = &slot;
+            caller.check_valid()?;
+            Ok(entry?)
+        });
+        Ok(checked.boxed())
+    }
+
+    async fn get(&self, key: &Key) -> Result<Option<Entry>, Problem> {
+        let found = self.reader().await?.get(key).await;
+        Ok(found.map_err(|failure| self.problem(failure))?.value)
+    }
+
+    async fn write(&self, ops: Vec<Op>) -> Result<Option<Dot>, Problem> {
+        self.caller.check_window()?;
+        let batch = ops.into_iter().fold(Batch::new(), Batch::op);
+        let writer = self.writer();
+        match Box::pin(writer.batch(batch, Ordering::Default)).await {
+            Ok(receipt) => Ok(receipt.dot),
+            Err(mut failure) => {
+                // The routes of files take no request id.
+                if let Some(write) = &mut failure.problem.write {
+                    write.request = None;
+                }
+                Err(*failure.problem)
+            }
+        }
+    }
+
+    async fn confirm(&self, file: &FileKey) -> Result<(), Problem> {
+        let service = self.service();
+        let options = self.writer().options(service)?;
+        let database = service.database(&self.database);
+        let confirmed = database.confirm_file(file, options).await;
+        confirmed.map_err(|error| service.problem(&self.database, error))
+    }
+
+    async fn admit(&self, file: &FileKey, bytes: u64) -> Result<(), Problem> {
+        let service = self.service();
+        let admitted = service
+            .database(&self.database)
+            .admit_file(file, bytes)
+            .await;
+        admitted.map_err(|error| service.problem(&self.database, error))?;
+        service.check_quota_for(&self.database, bytes).await
+    }
+
+    async fn compute<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Problem> {
+        blocking(move || Ok(work())).await
+    }
+
+    fn before_head(mut problem: Problem) -> Problem {
+        if problem.outcome != Outcome::NotWritten {
+            problem.detail = format!("{UPLOAD_STOPPED}: {}", problem.detail);
+            problem.outcome = Outcome::NotWritten;
+            problem.write = None;
+        }
+        problem
+    }
+
+    fn after_head(mut problem: Problem) -> Problem {
+        problem.detail = format!("{CHUNKS_REMAIN}: {}", problem.detail);
+        problem.outcome = Outcome::Written;
+        problem
+    }
+}
+
+impl TrashStore for CallerFiles {
+    async fn lost_values(&self, key: &Key) -> Result<Vec<TrashedValue>, Problem> {
+        let service = self.service();
+        let lost = service.database(&self.database).lost_values(key).await;
+        lost.map_err(|error| service.problem(&self.database, error))
+    }
+}
+
+impl From<FileError> for Problem {
+    fn from(error: FileError) -> Self {
+        let code = match error {
+            FileError::KeyTooLong(_) => Code::KeyTooLong,
+            FileError::ReservedKey | FileError::KeyTooShort(_) => Code::BadKey,
+            FileError::TooLarge => Code::BodyTooLong,
+            FileError::NoSpace { .. } => Code::DiskFull,
+            FileError::WrongLength(_) => Code::BadRequest,
+            FileError::CannotResume(_) | FileError::UploadTaken(_) => Code::ConditionFailed,
+            FileError::NotFound(_) | FileError::Unfinished(_) | FileError::NoVersion(..) => {
+                Code::KeyNotFound
+            }
+            FileError::Changed(_) => Code::NotCaughtUp,
+            FileError::Incomplete(_) | FileError::Corrupt { .. } => Code::ReadFailed,
+        };
+        let mut problem = Self::new(code, error.to_string());
+        problem.limit = match error {
+            FileError::KeyTooLong(_) => Some(MAX_FILE_KEY_BYTES),
+            FileError::TooLarge => usize::try_from(MAX_FILE_BYTES).ok(),
+            _ => None,
+        };
+        problem
+    }
+}

@@ -1,0 +1,386 @@
+//! Files over HTTP, in the CLI and in the Rust clients.
+
+use std::io::{Read as _, Write as _};
+use std::net::{TcpListener, TcpStream};
+use std::process::{Output, Stdio};
+
+use daemon::testing::Cluster;
+use harness::http;
+use kvdb_client::{Client, Key, Prefix, ReadOptions, WriteOptions};
+use serde_json::{Value, json};
+
+use crate::support::{Mode, TestNode, command, failed, in_both_modes, until};
+
+const CHUNK: usize = 512 << 10;
+const FILE: &str = "/v1/databases/d/files/a";
+
+/// No two chunks are equal.
+fn content(length: usize) -> Vec<u8> {
+    let period: Vec<u8> = (0..=250).collect();
+    let mut bytes = period.repeat(length / period.len() + 1);
+    bytes.truncate(length);
+    bytes
+}
+
+#[track_caller]
+fn stdout(output: Output) -> Vec<u8> {
+    assert!(output.status.success(), "{output:?}");
+    output.stdout
+}
+
+fn listed(node: &TestNode) -> Value {
+    node.db("GET", "list-files", b"").json()["files"].take()
+}
+
+fn connect(node: &TestNode) -> TcpStream {
+    TcpStream::connect(node.url().trim_start_matches("http://")).unwrap()
+}
+
+/// Sends the head of a put.
+fn begin_put(node: &TestNode, headers: &str) -> TcpStream {
+    let mut socket = connect(node);
+    let head =
+        format!("PUT {FILE} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n{headers}\r\n\r\n");
+    socket.write_all(head.as_bytes()).unwrap();
+    socket
+}
+
+in_both_modes!(file_is_stored_read_in_ranges_and_removed);
+fn file_is_stored_read_in_ranges_and_removed(mode: Mode) {
+    let node = mode.start();
+    let bytes = content(3 * CHUNK + 7);
+    let uploaded = node.send("PUT", FILE, &[], &bytes).json();
+    let whole = node.send("GET", FILE, &[], b"");
+    assert!(whole.status == 200 && whole.body == bytes);
+    let tag = whole.header("etag").unwrap();
+    assert_eq!(tag, uploaded["sha256"].to_string());
+
+    let range = ("range", "bytes=524280-1048580");
+    let part = node.send("GET", FILE, &[range, ("if-range", tag)], b"");
+    assert!(part.status == 206 && part.body == bytes[524_280..=1_048_580]);
+    assert_eq!(
+        part.header("content-range"),
+        Some("bytes 524280-1048580/1572871")
+    );
+    for (header, status) in [
+        (("range", "bytes=1572871-"), 416),
+        (("if-none-match", tag), 304),
+        (("if-match", "\"other\""), 412),
+    ] {
+        assert_eq!(node.send("GET", FILE, &[header], b"").status, status);
+    }
+
+    assert_eq!(node.send("PUT", FILE, &[], b"").json()["length"], 0);
+    let replaced = node.send("GET", FILE, &[range, ("if-range", tag)], b"");
+    assert_eq!((replaced.status, replaced.body.len()), (200, 0));
+    assert_eq!(node.send("DELETE", FILE, &[], b"").json()["versions"], 1);
+    assert_eq!(node.send("GET", FILE, &[], b"").code(), "key_not_found");
+    assert_eq!(node.list("").0.len(), 0);
+}
+
+#[test]
+fn file_and_its_name_stay_data() {
+    let node = TestNode::start();
+    let path = "files/%22%0D%0Ax:%1B%C3%A9.html";
+    node.db("PUT", path, b"<script>alert(1)</script>");
+    let response = node.db("GET", path, b"");
+    for (name, value) in [
+        ("content-type", "application/octet-stream"),
+        ("x-content-type-options", "nosniff"),
+        ("content-security-policy", "sandbox; default-src 'none'"),
+        (
+            "content-disposition",
+            "attachment; filename=\"___x___.html\"; filename*=UTF-8''%22%0D%0Ax%3A%1B%C3%A9.html",
+        ),
+    ] {
+        assert_eq!(response.header(name), Some(value));
+    }
+    let listing = stdout(node.kvdb(&["file", "ls"], b""));
+    assert!(listing.starts_with("/\"\\r\\nx:\\u{1b}é.html\t25\t".as_bytes()));
+}
+
+#[test]
+fn truncated_body_stays_an_unfinished_upload() {
+    let node = TestNode::start();
+    for headers in ["content-length: 2000000", "transfer-encoding: chunked"] {
+        let mut socket = begin_put(&node, headers);
+        if headers.contains("chunked") {
+            socket.write_all(b"100000\r\n").unwrap();
+        }
+        socket.write_all(&content(2 * CHUNK)).unwrap();
+        socket.shutdown(std::net::Shutdown::Write).unwrap();
+        assert!(http::tail(socket).contains("truncated"));
+    }
+    assert_eq!(listed(&node)[0]["versions"], json!([]));
+    let (code, line) = failed(&node.kvdb(&["file", "get", "/a", "-"], b""));
+    assert!(code == 1 && line.contains("still arriving"), "{line}");
+    let (code, line) = failed(&node.kvdb(&["file", "rm", "/a"], b""));
+    assert!(code == 1 && line.contains("kept 2 unfinished"), "{line}");
+    stdout(node.kvdb(&["file", "rm", "/a", "--unfinished"], b""));
+    assert_eq!(node.list("").0.len(), 0);
+}
+
+#[test]
+fn file_that_cannot_fit_is_refused_before_its_body() {
+    let node = TestNode::with("store.quotas_mib = ['d=4']");
+    for (length, cause) in [(17_u64 << 30, "16 GiB"), (5 << 20, "quota")] {
+        let headers = format!("expect: 100-continue\r\ncontent-length: {length}");
+        let mut response = String::new();
+        let mut socket = begin_put(&node, &headers);
+        socket.read_to_string(&mut response).unwrap();
+        assert!(
+            response.contains(cause) && !response.contains("100 Continue"),
+            "{response}"
+        );
+    }
+    let (_, line) = failed(&node.kvdb(&["put", "/a"], &content(2 * CHUNK + 1)));
+    assert!(line.contains("kvdb file put"), "{line}");
+    let response = node.db("PUT", "keys/a", &content(2 * CHUNK + 1));
+    assert!(response.text().contains("/files/"), "{response:?}");
+}
+
+#[test]
+fn token_covers_only_the_files_below_its_prefix() {
+    let admin = "a".repeat(16);
+    let node = TestNode::with(&format!(
+        "[[http.tokens]]\ntoken = '{admin}'\nscopes = ['read', 'write', 'admin']"
+    ));
+    let send = |token: &str, method: &str, path: &str, body: &[u8]| {
+        let bearer = format!("Bearer {token}");
+        node.send(method, path, &[("authorization", &bearer)], body)
+    };
+    let create = [
+        "token", "create", "t", "--scope", "write", "--prefix", "/mine", "--token", &admin,
+    ];
+    let token = String::from_utf8(stdout(node.kvdb(&create, b""))).unwrap();
+    let token = token.trim();
+    let mine = "/v1/databases/d/files/mine/a";
+    assert_eq!(send(token, "PUT", mine, b"v").status, 200);
+    assert_eq!(send(&admin, "GET", mine, b"").body, b"v");
+    for (method, path) in [
+        ("GET", mine),
+        ("PUT", FILE),
+        ("DELETE", FILE),
+        ("POST", "/v1/databases/d/uploads/a"),
+    ] {
+        assert_eq!(send(token, method, path, b"").status, 403, "{method}");
+    }
+}
+
+/// Forwards requests to a node until `limit` bytes have passed, reports their number, and then stalls.
+fn proxy(node: &TestNode, limit: u64) -> (String, std::sync::mpsc::Receiver<u64>) {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    let address = connect(node).peer_addr().unwrap();
+    let (report, reports) = std::sync::mpsc::channel();
+    std::thread::spawn(move || {
+        for client in listener.incoming() {
+            let client = client.unwrap();
+            let server = TcpStream::connect(address).unwrap();
+            let mut responses = server.try_clone().unwrap();
+            let mut receiver = client.try_clone().unwrap();
+            let report = report.clone();
+            std::thread::spawn(move || std::io::copy(&mut responses, &mut receiver));
+            std::thread::spawn(move || {
+                let sent = std::io::copy(&mut (&client).take(limit), &mut &server);
+                let _ = report.send(sent.unwrap_or(0));
+                drop(std::io::copy(&mut &client, &mut std::io::sink()));
+                drop(server.shutdown(std::net::Shutdown::Write));
+            });
+        }
+    });
+    (url, reports)
+}
+
+#[test]
+fn upload_killed_at_90_percent_sends_under_15_percent_again() {
+    let node = TestNode::start();
+    let length = 40 * CHUNK as u64;
+    let mut bytes = content(40 * CHUNK);
+    let path = node.path("source");
+    std::fs::write(&path, &bytes).unwrap();
+    let put = ["file", "put", "/a", path.to_str().unwrap()];
+    let kill = || {
+        let (url, reports) = proxy(&node, length * 9 / 10);
+        let mut client = command(&put);
+        let client = client.env("KVDB_SERVER", url).stderr(Stdio::null());
+        let mut client = client.spawn().unwrap();
+        while reports.recv().unwrap() < length / 2 {}
+        client.kill().unwrap();
+        client.wait().unwrap();
+        let stored = || listed(&node)[0]["unfinished"][0]["stored"].as_u64();
+        until(stored, |stored| *stored == Some(35 * CHUNK as u64));
+    };
+    let sent_again = |bytes: &[u8]| {
+        let (url, reports) = proxy(&node, u64::MAX);
+        stdout(crate::support::kvdb(&url, &put, b""));
+        assert!(node.send("GET", FILE, &[], b"").body == bytes);
+        // Health probes have their own connections.
+        reports.iter().find(|sent| *sent > CHUNK as u64).unwrap()
+    };
+    kill();
+    assert!(sent_again(&bytes) < length * 15 / 100);
+
+    kill();
+    bytes[CHUNK] ^= 1;
+    std::fs::write(&path, &bytes).unwrap();
+    assert!(sent_again(&bytes) > length);
+}
+
+#[test]
+fn corrupt_chunk_fails_the_download_and_leaves_the_path_alone() {
+    let node = TestNode::start();
+    stdout(node.kvdb(&["file", "put", "/a", "-"], &content(4 * CHUNK)));
+    let chunk = node.list("keys_only=true").0[3]["key"].take();
+    let chunk = format!("keys{}", chunk.as_str().unwrap());
+    node.db("PUT", &chunk, &vec![0; CHUNK]);
+    let response = http::request(&node.url(), "GET", FILE, &[], b"");
+    assert!(response.is_none_or(|it| it.body.len() < 4 * CHUNK));
+    let part = node.send("GET", FILE, &[("range", "bytes=1048576-1048577")], b"");
+    assert!(part.status == 500 && part.text().contains("corrupt"));
+
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("copy");
+    std::fs::write(&path, "old").unwrap();
+    let (code, _) = failed(&node.kvdb(&["file", "get", "/a", path.to_str().unwrap()], b""));
+    assert_eq!((code, std::fs::read(&path).unwrap()), (3, b"old".to_vec()));
+    assert_eq!(directory.path().read_dir().unwrap().count(), 1);
+}
+
+#[test]
+fn download_outlives_the_removal_of_its_file() {
+    let node = TestNode::start();
+    let bytes = content(48 * CHUNK);
+    node.send("PUT", FILE, &[], &bytes);
+    let database = Client::new([node.url()])
+        .unwrap()
+        .database(&"d".parse().unwrap());
+    let key = Key::parse("/a").unwrap();
+    let mut reader = database
+        .open_file(&key, None, &ReadOptions::default())
+        .unwrap();
+    database
+        .delete_file(&key, &WriteOptions::default())
+        .unwrap();
+    let mut read = Vec::new();
+    reader.read_to_end(&mut read).unwrap();
+    assert!(read == bytes);
+}
+
+#[test]
+fn source_that_changes_during_the_upload_is_not_stored() {
+    let node = TestNode::start();
+    let path = node.path("source");
+    std::fs::write(&path, content(2 * CHUNK)).unwrap();
+    let source = std::fs::File::options().write(true).open(&path).unwrap();
+    let database = Client::new([node.url()])
+        .unwrap()
+        .database(&"d".parse().unwrap());
+    let key = Key::parse("/a").unwrap();
+    let mut change = |_, _| source.set_modified(std::time::UNIX_EPOCH);
+    let put = database.put_file_observed(&key, &path, &WriteOptions::default(), &mut change);
+    assert!(put.unwrap_err().to_string().contains("changed during"));
+    assert_eq!(node.send("GET", FILE, &[], b"").status, 404);
+}
+
+#[test]
+fn undo_treats_a_file_as_one_value() {
+    let node = TestNode::with("[store]\ntrash = true");
+    let run = |args: &[&str]| String::from_utf8(stdout(node.kvdb(args, b""))).unwrap();
+    let bytes = content(5 * CHUNK);
+    node.send("PUT", FILE, &[], &bytes);
+    node.db("PUT", "files/a/nested", b"nested");
+    node.db("PUT", "files/b", b"b");
+    let put = |at| json!({"op": "put", "key": format!("/a/{at}"), "value": "v"});
+    let batch = json!({"ops": (0..1_001).map(put).collect::<Vec<_>>()});
+    assert_eq!(
+        node.db("POST", "batch", batch.to_string().as_bytes())
+            .status,
+        200
+    );
+    run(&["rm", "-r", "/"]);
+    node.db("PUT", "files/b", b"new");
+
+    let undo = node.kvdb(&["undo", "-r", "/", "--since", "1h"], b"");
+    assert_eq!(undo.stdout, b"restored=1003 unchanged=0 skipped=1\n");
+    assert!(node.send("GET", FILE, &[], b"").body == bytes);
+    assert_eq!(run(&["file", "get", "/a/nested", "-"]), "nested");
+    assert_eq!(run(&["file", "get", "/b", "-"]), "new");
+    run(&["undo", "/b", "--overwrite"]);
+    assert_eq!(run(&["file", "get", "/b", "-"]), "b");
+    run(&["file", "rm", "/a"]);
+    assert_eq!(run(&["undo", "/a"]), "restored=1 unchanged=0 skipped=0\n");
+    assert_eq!(run(&["file", "ls"]).lines().count(), 3);
+}
+
+#[test]
+fn offline_peers_keep_both_versions() {
+    let mut cluster = Cluster::start_peers(2).unwrap();
+    cluster.database("d").unwrap();
+    let peers = [0, 1].map(|index| cluster.database_on(index, "d").unwrap());
+    let key = Key::parse("/a").unwrap();
+    let read = ReadOptions::default();
+    cluster.cut(&[0], &[1]).unwrap();
+    let write = WriteOptions {
+        durability: Some(kvdb_client::Durability::Local),
+        ..WriteOptions::default()
+    };
+    let first = peers[0].put_file_from(&key, &b"first"[..], &write).unwrap();
+    peers[1]
+        .put_file_from(&key, &b"second"[..], &write)
+        .unwrap();
+    cluster.heal().unwrap();
+    cluster.wait_converged().unwrap();
+    let mut text = String::new();
+    let mut reader = peers[1].open_file(&key, Some(&first.id), &read).unwrap();
+    reader.read_to_string(&mut text).unwrap();
+    assert_eq!((text.as_str(), reader.versions()), ("first", 2));
+    let listing = crate::support::kvdb(&cluster.urls()[0], &["file", "ls"], b"");
+    assert!(
+        String::from_utf8(stdout(listing))
+            .unwrap()
+            .contains("\tconcurrent\t")
+    );
+}
+
+#[test]
+fn async_client_moves_a_file_through_a_partitioned_database() {
+    let node = TestNode::start();
+    let create = [
+        "db",
+        "create",
+        "p",
+        "--partitions",
+        "4",
+        "--partition-depth",
+        "2",
+    ];
+    stdout(node.kvdb(&create, b""));
+    let source = node.path("source");
+    let copy = node.path("copy");
+    std::fs::write(&source, content(2 * CHUNK + 1)).unwrap();
+    let client = Client::new([node.url()]).unwrap().to_async().unwrap();
+    let database = client.database(&"p".parse().unwrap());
+    let read = ReadOptions::default();
+    let write = WriteOptions::default();
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let key = Key::parse("/x/a").unwrap();
+        database.put_file(&key, &source, &write).await.unwrap();
+        database.get_file(&key, &copy, &read).await.unwrap();
+        assert_eq!(
+            database.files(&Prefix::root(), &read).await.unwrap().len(),
+            1
+        );
+        assert_eq!(
+            database.delete_file(&key, &write).await.unwrap().versions,
+            1
+        );
+        let short = Key::parse("/x").unwrap();
+        let error = database
+            .put_file(&short, &source, &write)
+            .await
+            .unwrap_err();
+        assert!(error.to_string().contains("partitioned"), "{error}");
+    });
+    assert!(std::fs::read(copy).unwrap() == content(2 * CHUNK + 1));
+}

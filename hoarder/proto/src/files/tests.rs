@@ -1,0 +1,388 @@
+//! The rules on a map in memory.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use crdt::{Dot, Key, Prefix, Stamp, WallTime};
+use futures::{FutureExt as _, Stream, StreamExt as _, stream};
+use kvdb_db::internal::write_op_of;
+use kvdb_db::{Entry, Op};
+use kvdb_proto::PeerId;
+use kvdb_proto::internal::trash::{LossKind, Queue, TrashedValue, UndoChoice};
+use sha2::{Digest as _, Sha256};
+
+use super::head::Head;
+use super::*;
+
+#[derive(Default)]
+struct State {
+    rows: BTreeMap<Key, Entry>,
+    trash: Vec<TrashedValue>,
+    revision: u64,
+    random: u64,
+}
+
+#[derive(Clone)]
+struct Memory {
+    owner: Owner,
+    state: Rc<RefCell<State>>,
+}
+
+impl FileStore for Memory {
+    type Error = FileError;
+    type Entries = stream::Iter<std::vec::IntoIter<Result<Entry, FileError>>>;
+
+    fn owner(&self) -> Owner {
+        self.owner
+    }
+
+    fn random(&self) -> u64 {
+        let mut state = self.state.borrow_mut();
+        state.random += 1;
+        state.random
+    }
+
+    async fn scan(&self, scan: Scan) -> Result<Self::Entries, FileError> {
+        let mut rows: Vec<_> = self.state.borrow().rows.values().cloned().collect();
+        rows.retain(|row| scan.prefix.covers(&row.key) && Some(&row.key) > scan.after.as_ref());
+        Ok(stream::iter(rows.into_iter().map(Ok).collect::<Vec<_>>()))
+    }
+
+    async fn get(&self, key: &Key) -> Result<Option<Entry>, FileError> {
+        Ok(self.state.borrow().rows.get(key).cloned())
+    }
+
+    async fn write(&self, ops: Vec<Op>) -> Result<Option<Dot>, FileError> {
+        let state = &mut *self.state.borrow_mut();
+        state.revision += 1;
+        let dot = format!("{:032}-{}", 0, state.revision).parse().unwrap();
+        for op in ops.into_iter().map(write_op_of) {
+            let old = state.rows.remove(&op.key);
+            state.trash.extend(old.map(|old| TrashedValue {
+                key: old.key,
+                dot: old.dot,
+                stamp: old.stamp,
+                len: old.len,
+                value: Some(old.value),
+                kind: LossKind::Deleted,
+                remover: None,
+                lost_at: WallTime(state.revision),
+                revision: state.revision,
+                queue: Queue::ALL[0],
+            }));
+            if let Some(value) = op.action.value() {
+                let entry = Entry {
+                    key: op.key.clone(),
+                    value: value.clone(),
+                    len: value.len().try_into().unwrap(),
+                    dot,
+                    stamp: Stamp(state.revision),
+                    expiry: None,
+                    siblings: 1,
+                };
+                state.rows.insert(op.key.clone(), entry);
+            }
+        }
+        Ok(Some(dot))
+    }
+
+    async fn confirm(&self, _: &FileKey) -> Result<(), FileError> {
+        Ok(())
+    }
+
+    async fn admit(&self, _: &FileKey, _: u64) -> Result<(), FileError> {
+        Ok(())
+    }
+
+    async fn compute<T>(&self, work: impl FnOnce() -> T) -> Result<T, FileError> {
+        Ok(work())
+    }
+
+    fn before_head(error: FileError) -> FileError {
+        error
+    }
+
+    fn after_head(error: FileError) -> FileError {
+        error
+    }
+}
+
+impl TrashStore for Memory {
+    async fn lost_values(&self, key: &Key) -> Result<Vec<TrashedValue>, FileError> {
+        let mut lost = self.state.borrow().trash.clone();
+        lost.retain(|lost| lost.key == *key);
+        Ok(lost)
+    }
+}
+
+fn run<T>(future: impl Future<Output = T>) -> T {
+    future.now_or_never().unwrap()
+}
+
+fn file(key: &str) -> FileKey {
+    FileKey::new(key.parse().unwrap()).unwrap()
+}
+
+/// Two and a half chunks, each with its own byte.
+fn content(fills: [u8; 3]) -> Vec<u8> {
+    let mut bytes = fills.map(|fill| vec![fill; CHUNK_BYTES]).concat();
+    bytes.truncate(5 * CHUNK_BYTES / 2);
+    bytes
+}
+
+fn source(bytes: &[u8]) -> impl Stream<Item = Result<Bytes, FileError>> + Unpin + use<> {
+    let pieces = bytes.chunks(300_000).map(Bytes::copy_from_slice);
+    stream::iter(pieces.map(Ok).collect::<Vec<_>>())
+}
+
+impl Memory {
+    fn new() -> Self {
+        Self {
+            owner: Owner::FLEET,
+            state: Rc::default(),
+        }
+    }
+
+    fn other_node(&self) -> Self {
+        Self {
+            owner: Owner::node(PeerId::random()),
+            ..self.clone()
+        }
+    }
+
+    fn put(&self, key: &str, bytes: &[u8]) -> Uploaded {
+        run(put(self, &file(key), Put::default(), source(bytes))).unwrap()
+    }
+
+    /// Puts `/a`, and runs `meanwhile` before the source ends.
+    fn put_around(
+        &self,
+        resume: Option<Resume>,
+        bytes: &[u8],
+        meanwhile: impl FnOnce(),
+    ) -> Result<Uploaded, FileError> {
+        let end = stream::once(Box::pin(async {
+            meanwhile();
+            Ok(Bytes::new())
+        }));
+        let length = None;
+        let source = source(bytes).chain(end);
+        run(put(self, &file("/a"), Put { length, resume }, source))
+    }
+
+    fn interrupt(&self, bytes: &[u8]) -> Resume {
+        let cut = source(bytes).chain(stream::iter([Err(FileError::TooLarge)]));
+        run(put(self, &file("/a"), Put::default(), cut)).unwrap_err();
+        run(prepare(self, &file("/a"), Some(bytes.len() as u64))).unwrap()[0]
+    }
+
+    fn range(&self, key: &str, range: Range<u64>) -> Result<Vec<u8>, FileError> {
+        let (_, mut download) = run(find(self, &file(key), None, |_| range.clone()))?;
+        let mut all = Vec::new();
+        while let Some(bytes) = run(download.next())? {
+            all.extend_from_slice(&bytes);
+        }
+        Ok(all)
+    }
+
+    fn has(&self, key: &str, bytes: &[u8]) -> bool {
+        self.range(key, 0..u64::MAX).is_ok_and(|read| read == bytes)
+    }
+
+    fn remove(&self, removal: Removal) -> [usize; 3] {
+        let removed = run(remove(self, &file("/a"), removal)).unwrap();
+        [removed.versions, removed.unfinished, removed.kept]
+    }
+
+    fn info(&self) -> FileInfo {
+        let page = run(list(self, Prefix::root(), None, 1));
+        page.unwrap().files.remove(0)
+    }
+
+    fn keys(&self) -> Vec<Key> {
+        self.state.borrow().rows.keys().cloned().collect()
+    }
+
+    fn undo(&self, overwrite: bool) -> Option<Restored> {
+        let mut heads = self.state.borrow().trash.clone();
+        heads.retain(|lost| FileKey::of_head(&lost.key).is_some());
+        let lost = LostFile::choose(file("/a"), heads, UndoChoice::Last)?;
+        Some(run(restore(self, &lost, overwrite)).unwrap())
+    }
+}
+
+#[test]
+fn keys_and_head_have_the_documented_format() {
+    let store = Memory::new();
+    store.put("/a", b"abc");
+    let head = "/a/kvdb-file-00000000000000000000000000000001";
+    let half = "ba7816bf8f01cfea414140de5dae2223";
+    let keys = store.keys();
+    assert_eq!(keys[0].as_str(), head);
+    assert_eq!(keys[1].as_str(), format!("{head}/00000000-{half}"));
+    let value = store.state.borrow().rows[&keys[0]].value.clone();
+    assert_eq!(
+        hex::encode(&value),
+        format!("6b76646266696c65010000000000000003{half}b00361a396177a9cb410ff61f20015ad{half}")
+    );
+    assert!((0..value.len()).all(|length| Head::decode(&value[..length]).is_none()));
+}
+
+#[test]
+fn every_length_and_range_reads_back() {
+    let store = Memory::new();
+    let bytes: Vec<u8> = (0..=250).cycle().take(2 * CHUNK_BYTES + 1).collect();
+    for length in [0, 1, CHUNK_BYTES, bytes.len()] {
+        let uploaded = store.put("/a", &bytes[..length]);
+        assert_eq!(uploaded.sha256[..], Sha256::digest(&bytes[..length])[..]);
+        assert!(store.has("/a", &bytes[..length]));
+        assert_eq!(store.keys().len(), 1 + length.div_ceil(CHUNK_BYTES));
+    }
+    let edges = [0, 1, CHUNK_BYTES - 1, CHUNK_BYTES, bytes.len()];
+    for (at, start) in edges.into_iter().enumerate() {
+        for end in &edges[at..] {
+            let read = store.range("/a", start as u64..*end as u64);
+            assert!(read.unwrap() == bytes[start..*end], "{start}..{end}");
+        }
+    }
+}
+
+#[test]
+fn nested_files_and_ordinary_keys_are_independent() {
+    let store = Memory::new();
+    let longest = format!("/{}", "k".repeat(MAX_FILE_KEY_BYTES - 1));
+    let names = ["/a/b", "/a", "/a/my-kvdb-file-1", &longest];
+    for name in names {
+        store.put(name, name.as_bytes());
+    }
+    let plain = ["/a", "/a/file-1", "/a/kvdb-file-1", "/a/z"].map(|key| Key::parse(key).unwrap());
+    let puts = plain.clone().map(|key| Op::put(key, "plain"));
+    run(store.write(puts.into())).unwrap();
+    let mut listed = Vec::new();
+    let mut after = None;
+    while listed.is_empty() || after.is_some() {
+        let page = run(list(&store, Prefix::root(), after, 1)).unwrap();
+        listed.extend(page.files.iter().map(|info| info.key.to_string()));
+        after = page.next;
+    }
+    assert_eq!(listed, names);
+    assert_eq!(store.remove(Removal::Everything), [1, 0, 0]);
+    assert!(store.has("/a/b", b"/a/b") && store.has(&longest, longest.as_bytes()));
+    assert!(plain.iter().all(|key| store.keys().contains(key)));
+    for refused in [longest + "k", "/a/kvdb-file-1/b".to_owned()] {
+        assert!(FileKey::new(refused.parse().unwrap()).is_err());
+    }
+}
+
+#[test]
+fn overwritten_or_deleted_chunk_fails_every_read_of_it() {
+    let store = Memory::new();
+    store.put("/a", &content([1, 2, 3]));
+    let second = store.keys()[2].clone();
+    run(store.write(vec![Op::put(second.clone(), vec![9; CHUNK_BYTES])])).unwrap();
+    let within = CHUNK_BYTES as u64 + 5;
+    for range in [0..u64::MAX, within..within + 1] {
+        let error = store.range("/a", range).map(drop).unwrap_err();
+        assert!(matches!(error, FileError::Corrupt { .. }), "{error}");
+    }
+    run(store.write(vec![Op::delete(second)])).unwrap();
+    let error = store.range("/a", 0..1).unwrap_err();
+    assert!(matches!(error, FileError::Incomplete(_)), "{error}");
+    assert!(store.info().unfinished[0].is_damaged);
+}
+
+#[test]
+fn overlapping_puts_keep_both_versions_until_the_next() {
+    let store = Memory::new();
+    let later = content([1, 2, 3]);
+    let overlapping = || drop(store.put("/a", b"earlier"));
+    store.put_around(None, &later, overlapping).unwrap();
+    assert_eq!(store.info().versions.len(), 2);
+    assert!(store.has("/a", &later));
+    store.put("/a", b"next");
+    assert_eq!(store.keys().len(), 2);
+}
+
+#[test]
+fn only_a_forced_removal_deletes_the_upload_of_another_node() {
+    let store = Memory::new();
+    store.interrupt(&content([1, 2, 3]));
+    store.other_node().interrupt(&content([4, 5, 6]));
+    let error = store.range("/a", 0..1).unwrap_err();
+    assert!(matches!(error, FileError::Unfinished(_)), "{error}");
+    store.put("/a", b"v");
+    assert_eq!(store.remove(Removal::Versions), [1, 0, 2]);
+    store.put("/a", b"v");
+    assert_eq!(store.remove(Removal::OwnUnfinished), [0, 1, 1]);
+    assert_eq!(run(prepare(&store, &file("/a"), Some(9 << 20))), Ok(vec![]));
+    assert_eq!(store.remove(Removal::Unfinished), [0, 1, 0]);
+    assert!(store.has("/a", b"v"));
+}
+
+#[test]
+fn resume_needs_the_same_start_and_can_be_repeated() {
+    let store = Memory::new();
+    let bytes = content([1, 2, 3]);
+    let offer = store.interrupt(&bytes);
+    let (start, rest) = bytes.split_at(2 * CHUNK_BYTES);
+    assert_eq!(offer.offset, start.len() as u64);
+    assert_eq!(offer.sha256[..], Sha256::digest(start)[..]);
+    let sha256 = [0; 32];
+    let refused = store.put_around(Some(Resume { sha256, ..offer }), rest, || ());
+    assert_eq!(refused, Err(FileError::CannotResume(offer.id)));
+    for _ in 0..2 {
+        store.put_around(Some(offer), rest, || ()).unwrap();
+        assert!(store.has("/a", &bytes));
+    }
+}
+
+#[test]
+fn second_resumer_with_another_source_fails_and_damages_nothing() {
+    let store = Memory::new();
+    let offer = Some(store.interrupt(&content([1, 2, 3])));
+    let first = || drop(store.put_around(offer, &vec![3; CHUNK_BYTES / 2], || ()));
+    let second = store.put_around(offer, &vec![4; CHUNK_BYTES / 2], first);
+    assert!(matches!(second, Err(FileError::UploadTaken(_))));
+    assert!(store.has("/a", &content([1, 2, 3])));
+}
+
+#[test]
+fn failed_upload_keeps_the_old_version() {
+    let store = Memory::new();
+    store.put("/a", b"old");
+    let abort = || assert_eq!(store.remove(Removal::OwnUnfinished), [0, 1, 0]);
+    let aborted = store.put_around(None, &content([1, 2, 3]), abort);
+    assert!(matches!(aborted, Err(FileError::UploadTaken(_))));
+    for length in [2, 4, MAX_FILE_BYTES + 1] {
+        let announced = Put {
+            length: Some(length),
+            resume: None,
+        };
+        run(put(&store, &file("/a"), announced, source(b"abc"))).unwrap_err();
+    }
+    assert!(store.has("/a", b"old"));
+}
+
+#[test]
+fn undo_restores_only_whole_versions() {
+    let store = Memory::new();
+    let bytes = content([1, 2, 3]);
+    store.interrupt(&bytes);
+    store.remove(Removal::OwnUnfinished);
+    assert_eq!(store.undo(false), None);
+    store.put("/a", &bytes);
+    store.put("/a", b"new");
+    assert_eq!(store.undo(false), Some(Restored::HasVersion));
+    assert_eq!(store.undo(true), Some(Restored::Written));
+    assert!(store.has("/a", &bytes) && store.info().versions.len() == 1);
+    store.remove(Removal::Versions);
+    assert_eq!(store.undo(false), Some(Restored::Written));
+    assert_eq!(store.undo(false), Some(Restored::Unchanged));
+    store.remove(Removal::Versions);
+    store.state.borrow_mut().trash.pop();
+    assert_eq!(store.undo(false), Some(Restored::NotWhole));
+    assert_eq!(store.keys(), []);
+}

@@ -1,0 +1,89 @@
+//! What the file stores of all front ends need from a database. `hoarder_proto::files` has the rules.
+
+use futures::stream::{StreamExt as _, TryStreamExt as _};
+use hoarder_proto::internal::files::{FileError, FileKey, Owner, Scan};
+use kvdb::internal::{Disks, Partitions};
+use kvdb::{After, DatabaseName, Entry, ListItem, ListOptions, Node, ReadError};
+
+use super::{CallError, Databases, Handle};
+use crate::read::{ReadFailure, ReadStream, Reader};
+use crate::{WriteOptions, new_request};
+
+impl Databases {
+    /// The owner of the uploads that begin at this node.
+    pub fn upload_owner(&self) -> Owner {
+        match self.fleet {
+            Some(_) => Owner::FLEET,
+            None => Owner::node(self.copies.node.peer_id()),
+        }
+    }
+}
+
+impl Reader {
+    /// Opens a listing for the rules of files.
+    ///
+    /// # Errors
+    /// As [`Self::list`].
+    #[doc(hidden, alias = "internal")]
+    pub async fn scan(&self, scan: Scan) -> Result<ReadStream<Entry>, ReadFailure> {
+        let mut options = ListOptions::new(scan.prefix).after(scan.after.map(After::Key));
+        options.keys_only = scan.keys_only;
+        let items = self.list(options).await?.value;
+        let entries = items.try_filter_map(|item| {
+            std::future::ready(Ok(match item {
+                ListItem::Entry(entry) => Some(entry),
+                ListItem::CommonPrefix(_) => None,
+            }))
+        });
+        Ok(entries.boxed())
+    }
+}
+
+#[expect(clippy::missing_errors_doc, reason = "the error type lists the causes")]
+impl Handle<'_> {
+    /// Refuses a file whose key is too short for the partitions, or if `bytes` more do not fit on this node's disk. A member without a
+    /// copy leaves that to the holders.
+    pub async fn admit_file(&self, file: &FileKey, bytes: u64) -> Result<(), CallError> {
+        let parts = self.synced_parts().await?;
+        if let Some(partitioning) = parts.partitioning() {
+            file.check_depth(partitioning.depth())?;
+        }
+        let part = parts.of_key(file.key()).clone();
+        let node = self.all.copies.node.clone();
+        if self.fleet.is_some() && !Partitions(&node).has_copy(&part) {
+            return Ok(());
+        }
+        let check = kvdb::task::spawn_blocking(move || spare_bytes(&node, &part, bytes));
+        let spare = check.await.map_err(|_| ReadError::Closed)??;
+        if bytes > spare {
+            let needed = bytes;
+            return Err(FileError::NoSpace { needed, spare }.into());
+        }
+        Ok(())
+    }
+
+    /// Outside a fleet, waits until the file's earlier writes have the requested durability.
+    pub async fn confirm_file(
+        &self,
+        file: &FileKey,
+        options: WriteOptions,
+    ) -> Result<(), CallError> {
+        let Some(barrier) = self.barrier(&options, false)? else {
+            return Ok(());
+        };
+        let me = self.all.copies.node.peer_id();
+        for copy in self.local(&file.prefix().into()).await? {
+            barrier.confirm(&copy, me, None, new_request()).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Counts the trash only if that matters. A node evicts it before it refuses puts.
+fn spare_bytes(node: &Node, part: &DatabaseName, needed: u64) -> Result<u64, ReadError> {
+    let spare = Disks(node).spare_bytes(part)?;
+    if spare >= needed {
+        return Ok(spare);
+    }
+    Ok(spare + node.trash_usage()?.map_or(0, |trash| trash.bytes))
+}
