@@ -9,7 +9,7 @@ use harness::http;
 use kvdb_client::{Client, Key, Prefix, ReadOptions, WriteOptions};
 use serde_json::{Value, json};
 
-use crate::support::{Mode, TestNode, command, failed, in_both_modes, until};
+use crate::support::{Mode, TestNode, command, failed, in_both_modes, kvdb, send, until};
 
 const CHUNK: usize = 512 << 10;
 const FILE: &str = "/v1/databases/d/files/a";
@@ -32,13 +32,21 @@ fn listed(node: &TestNode) -> Value {
     node.db("GET", "list-files", b"").json()["files"].take()
 }
 
-fn connect(node: &TestNode) -> TcpStream {
-    TcpStream::connect(node.url().trim_start_matches("http://")).unwrap()
+/// A process and its URL, for a setting that a node in this process does not take.
+fn start_with(variable: &'static str, value: &str) -> (harness::Node, String) {
+    let mut node = harness::Node::new(env!("CARGO_BIN_EXE_kvdb"));
+    node.set("KVDB_DATABASES", "d").set(variable, value).start();
+    let url = format!("http://127.0.0.1:{}", node.http);
+    (node, url)
+}
+
+fn connect(url: &str) -> TcpStream {
+    TcpStream::connect(url.trim_start_matches("http://")).unwrap()
 }
 
 /// Sends the head of a put.
-fn begin_put(node: &TestNode, headers: &str) -> TcpStream {
-    let mut socket = connect(node);
+fn begin_put(url: &str, headers: &str) -> TcpStream {
+    let mut socket = connect(url);
     let head =
         format!("PUT {FILE} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n{headers}\r\n\r\n");
     socket.write_all(head.as_bytes()).unwrap();
@@ -103,7 +111,7 @@ fn file_and_its_name_stay_data() {
 fn truncated_body_stays_an_unfinished_upload() {
     let node = TestNode::start();
     for headers in ["content-length: 2000000", "transfer-encoding: chunked"] {
-        let mut socket = begin_put(&node, headers);
+        let mut socket = begin_put(&node.url(), headers);
         if headers.contains("chunked") {
             socket.write_all(b"100000\r\n").unwrap();
         }
@@ -122,20 +130,26 @@ fn truncated_body_stays_an_unfinished_upload() {
 
 #[test]
 fn file_that_cannot_fit_is_refused_before_its_body() {
-    let node = TestNode::with("store.quotas_mib = ['d=4']");
+    let (_process, url) = start_with("KVDB_STORE_QUOTAS_MIB", "d=4");
     for (length, cause) in [(17_u64 << 30, "16 GiB"), (5 << 20, "quota")] {
         let headers = format!("expect: 100-continue\r\ncontent-length: {length}");
         let mut response = String::new();
-        let mut socket = begin_put(&node, &headers);
+        let mut socket = begin_put(&url, &headers);
         socket.read_to_string(&mut response).unwrap();
         assert!(
             response.contains(cause) && !response.contains("100 Continue"),
             "{response}"
         );
     }
-    let (_, line) = failed(&node.kvdb(&["put", "/a"], &content(2 * CHUNK + 1)));
+    let (_, line) = failed(&kvdb(&url, &["put", "/a"], &content(2 * CHUNK + 1)));
     assert!(line.contains("kvdb file put"), "{line}");
-    let response = node.db("PUT", "keys/a", &content(2 * CHUNK + 1));
+    let response = send(
+        &url,
+        "PUT",
+        "/v1/databases/d/keys/a",
+        &[],
+        &content(2 * CHUNK + 1),
+    );
     assert!(response.text().contains("/files/"), "{response:?}");
 }
 
@@ -171,7 +185,7 @@ fn token_covers_only_the_files_below_its_prefix() {
 fn proxy(node: &TestNode, limit: u64) -> (String, std::sync::mpsc::Receiver<u64>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
-    let address = connect(node).peer_addr().unwrap();
+    let address = connect(&node.url()).peer_addr().unwrap();
     let (report, reports) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
         for client in listener.incoming() {
@@ -213,7 +227,7 @@ fn upload_killed_at_90_percent_sends_under_15_percent_again() {
     };
     let sent_again = |bytes: &[u8]| {
         let (url, reports) = proxy(&node, u64::MAX);
-        stdout(crate::support::kvdb(&url, &put, b""));
+        stdout(kvdb(&url, &put, b""));
         assert!(node.send("GET", FILE, &[], b"").body == bytes);
         // Health probes have their own connections.
         reports.iter().find(|sent| *sent > CHUNK as u64).unwrap()
@@ -285,25 +299,37 @@ fn source_that_changes_during_the_upload_is_not_stored() {
 
 #[test]
 fn undo_treats_a_file_as_one_value() {
-    let node = TestNode::with("[store]\ntrash = true");
-    let run = |args: &[&str]| String::from_utf8(stdout(node.kvdb(args, b""))).unwrap();
+    let (_process, url) = start_with("KVDB_STORE_TRASH", "true");
+    let run = |args: &[&str]| String::from_utf8(stdout(kvdb(&url, args, b""))).unwrap();
     let bytes = content(5 * CHUNK);
-    node.send("PUT", FILE, &[], &bytes);
-    node.db("PUT", "files/a/nested", b"nested");
-    node.db("PUT", "files/b", b"b");
-    let put = |at| json!({"op": "put", "key": format!("/a/{at}"), "value": "v"});
+    send(&url, "PUT", FILE, &[], &bytes);
+    send(
+        &url,
+        "PUT",
+        "/v1/databases/d/files/a/nested",
+        &[],
+        b"nested",
+    );
+    send(&url, "PUT", "/v1/databases/d/files/b", &[], b"b");
+    let put = |at| json!({"put": format!("/a/{at}"), "value": "v"});
     let batch = json!({"ops": (0..1_001).map(put).collect::<Vec<_>>()});
     assert_eq!(
-        node.db("POST", "batch", batch.to_string().as_bytes())
-            .status,
+        send(
+            &url,
+            "POST",
+            "/v1/databases/d/batch",
+            &[],
+            batch.to_string().as_bytes()
+        )
+        .status,
         200
     );
     run(&["rm", "-r", "/"]);
-    node.db("PUT", "files/b", b"new");
+    send(&url, "PUT", "/v1/databases/d/files/b", &[], b"new");
 
-    let undo = node.kvdb(&["undo", "-r", "/", "--since", "1h"], b"");
+    let undo = kvdb(&url, &["undo", "-r", "/", "--since", "1h"], b"");
     assert_eq!(undo.stdout, b"restored=1003 unchanged=0 skipped=1\n");
-    assert!(node.send("GET", FILE, &[], b"").body == bytes);
+    assert!(send(&url, "GET", FILE, &[], b"").body == bytes);
     assert_eq!(run(&["file", "get", "/a/nested", "-"]), "nested");
     assert_eq!(run(&["file", "get", "/b", "-"]), "new");
     run(&["undo", "/b", "--overwrite"]);
@@ -335,7 +361,7 @@ fn offline_peers_keep_both_versions() {
     let mut reader = peers[1].open_file(&key, Some(&first.id), &read).unwrap();
     reader.read_to_string(&mut text).unwrap();
     assert_eq!((text.as_str(), reader.versions()), ("first", 2));
-    let listing = crate::support::kvdb(&cluster.urls()[0], &["file", "ls"], b"");
+    let listing = kvdb(&cluster.urls()[0], &["file", "ls"], b"");
     assert!(
         String::from_utf8(stdout(listing))
             .unwrap()
