@@ -3,6 +3,7 @@
 mod bugs;
 mod calls;
 mod failures;
+mod files;
 mod first;
 #[path = "../../../hoarder/examples/shopping/test.rs"]
 mod shopping;
