@@ -1,6 +1,9 @@
 //! Deletes versions and unfinished uploads.
+//!
+//! An upload's head and the removal of that unfinished upload exclude each other: the head needs the first chunks to exist, and the removal
+//! needs the head to be absent.
 
-use crdt::Dot;
+use crdt::{Dot, Key};
 use kvdb_db::Op;
 
 use super::inventory::Inventory;
@@ -74,37 +77,43 @@ pub async fn remove<S: FileStore>(
     if ids.is_empty() {
         store.confirm(file).await?;
     } else {
-        replace(store, &inventory, None, &ids).await?;
+        replace(store, &inventory, Vec::new(), &ids).await?;
     }
     Ok(removed)
 }
 
-/// Writes a head, if given, and deletes uploads. The first batch has the heads and then the lowest chunks, so what a crash leaves behind
+/// An op that changes nothing, and only carries a condition.
+pub(super) fn check(key: Key) -> Op {
+    Op::delete(key).seen([])
+}
+
+/// Applies the ops `first`, and deletes uploads. The first batch has the heads and then the lowest chunks, so what a crash leaves behind
 /// is neither a version nor an upload that can resume.
 pub(super) async fn replace<S: FileStore>(
     store: &S,
     inventory: &Inventory,
-    head: Option<Op>,
+    mut first: Vec<Op>,
     ids: &[UploadId],
 ) -> Result<Option<Dot>, S::Error> {
     let file = &inventory.file;
     let mut keys = Vec::new();
     for (id, stored) in &inventory.uploads {
         if ids.contains(id) {
-            keys.extend(stored.finish.map(|_| (None, *id)));
+            keys.push((None, *id));
             keys.extend(stored.chunks.keys().map(|name| (Some(*name), *id)));
         }
     }
     keys.sort_unstable();
+    let finished = inventory.finished();
     let mut batches = keys.chunks(BATCH_OPS);
     let deletes = |batch: &[(Option<_>, UploadId)]| -> Vec<Op> {
-        let keys = batch.iter().map(|(chunk, id)| match chunk {
-            Some(name) => file.chunk(*id, *name),
-            None => file.head(*id),
+        let ops = batch.iter().map(|(chunk, id)| match chunk {
+            Some(name) => Op::delete(file.chunk(*id, *name)),
+            None if finished.contains(id) => Op::delete(file.head(*id)),
+            None => check(file.head(*id)).if_absent(),
         });
-        keys.map(Op::delete).collect()
+        ops.collect()
     };
-    let mut first = Vec::from_iter(head);
     first.extend(deletes(batches.next().unwrap_or_default()));
     let dot = store.write(first).await?;
     for batch in batches {

@@ -166,7 +166,7 @@ impl<'a, S: TrashStore> LostVersion<'a, S> {
         upload.write_chunks(source, Some(self.head.length)).await?;
         let now = Inventory::read(self.store, self.file).await?;
         if now.finished().iter().any(|id| !seen.contains(id)) {
-            replace(self.store, &now, None, &[upload.id]).await?;
+            replace(self.store, &now, Vec::new(), &[upload.id]).await?;
             return Ok(Restored::Changed);
         }
         upload.finish(&now, seen).await?;

@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use bytes::Bytes;
+use crdt::internal::WriteOp;
 use crdt::{Dot, Key, Prefix, Stamp, WallTime};
 use futures::{FutureExt as _, Stream, StreamExt as _, stream};
 use kvdb_db::internal::write_op_of;
@@ -23,6 +24,8 @@ struct State {
     trash: Vec<TrashedValue>,
     revision: u64,
     random: u64,
+    /// Runs just before the next batch with a condition.
+    rival: Option<Box<dyn FnOnce()>>,
 }
 
 #[derive(Clone)]
@@ -56,10 +59,22 @@ impl FileStore for Memory {
     }
 
     async fn write(&self, ops: Vec<Op>) -> Result<Option<Dot>, FileError> {
+        let mut ops: Vec<_> = ops.into_iter().map(write_op_of).collect();
+        let is_conditional = ops.iter().any(WriteOp::is_conditional);
+        let rival = self.state.borrow_mut().rival.take_if(|_| is_conditional);
+        if let Some(rival) = rival {
+            rival();
+        }
         let state = &mut *self.state.borrow_mut();
+        for op in ops.iter().filter(|op| op.is_conditional()) {
+            if state.rows.contains_key(&op.key) != op.if_expiry.is_some() {
+                return Err(FileError::Changed(op.key.clone()));
+            }
+        }
+        ops.retain(|op| op.seen.is_none());
         state.revision += 1;
         let dot = format!("{:032}-{}", 0, state.revision).parse().unwrap();
-        for op in ops.into_iter().map(write_op_of) {
+        for op in ops {
             let old = state.rows.remove(&op.key);
             state.trash.extend(old.map(|old| TrashedValue {
                 key: old.key,
@@ -385,4 +400,55 @@ fn undo_restores_only_whole_versions() {
     store.state.borrow_mut().trash.pop();
     assert_eq!(store.undo(false), Some(Restored::NotWhole));
     assert_eq!(store.keys(), []);
+}
+
+#[test]
+fn removal_of_an_upload_just_before_its_head_keeps_the_old_version() {
+    let store = Memory::new();
+    store.put("/a", b"old");
+    let other = store.clone();
+    let rival = move || assert_eq!(other.remove(Removal::OwnUnfinished), [0, 1, 0]);
+    store.state.borrow_mut().rival = Some(Box::new(rival));
+    store
+        .put_around(None, &content([1, 2, 3]), || ())
+        .unwrap_err();
+    assert!(store.has("/a", b"old"));
+}
+
+#[test]
+fn removal_of_an_upload_that_has_just_finished_deletes_nothing() {
+    let store = Memory::new();
+    let bytes = content([1, 2, 3]);
+    let resume = store.interrupt(&bytes);
+    let other = store.clone();
+    let rest = bytes[2 * CHUNK_BYTES..].to_vec();
+    let rival = move || drop(other.put_around(Some(resume), &rest, || ()).unwrap());
+    store.state.borrow_mut().rival = Some(Box::new(rival));
+    run(remove(&store, &file("/a"), Removal::OwnUnfinished)).unwrap_err();
+    assert!(store.has("/a", &bytes));
+}
+
+#[test]
+fn only_the_first_of_two_racing_resumers_writes_the_head() {
+    let store = Memory::new();
+    let mut bytes = content([1, 2, 3]);
+    let resume = store.interrupt(&bytes);
+    let other = store.clone();
+    let rival = move || drop(other.put_around(Some(resume), b"first", || ()).unwrap());
+    store.state.borrow_mut().rival = Some(Box::new(rival));
+    store
+        .put_around(Some(resume), b"second", || ())
+        .unwrap_err();
+    bytes.truncate(2 * CHUNK_BYTES);
+    assert!(store.has("/a", &[&bytes[..], b"first"].concat()));
+}
+
+#[test]
+fn retry_of_a_finished_resume_keeps_a_concurrent_version() {
+    let store = Memory::new();
+    let resume = store.interrupt(&content([1, 2, 3]));
+    let overlapping = || drop(store.put("/a", b"concurrent"));
+    store.put_around(Some(resume), b"end", overlapping).unwrap();
+    store.put_around(Some(resume), b"end", || ()).unwrap();
+    assert_eq!(store.info().versions.len(), 2);
 }

@@ -15,7 +15,7 @@ use super::head::Head;
 use super::inventory::{Inventory, Stored};
 use super::layout::{CHUNK_BYTES, Checksum, ChunkName, MAX_FILE_BYTES, checksum};
 use super::read::{Chunks, index_of, is_intact};
-use super::remove::replace;
+use super::remove::{check, replace};
 use super::{FileError, FileKey, FileStore, UploadId};
 
 /// The chunks that an upload writes at once, so that they share commits.
@@ -263,7 +263,7 @@ impl<'a, S: FileStore> Upload<'a, S> {
     pub(super) async fn finish(
         self,
         now: &Inventory,
-        mut replaced: Vec<UploadId>,
+        replaced: Vec<UploadId>,
     ) -> Result<Uploaded, S::Error> {
         let head = Head {
             length: self.length,
@@ -274,17 +274,25 @@ impl<'a, S: FileStore> Upload<'a, S> {
         let value = head.encode();
         let nothing = Stored::default();
         let stored = now.uploads.get(&self.id).unwrap_or(&nothing);
-        let mut is_taken = !stored.has_chunks_of(&head);
-        // The retry of a resumed put finds its own head.
-        if stored.finish.is_some() {
+        let taken = || FileError::UploadTaken(self.file.key().clone());
+        if !stored.has_chunks_of(&head) {
+            return Err(taken().into());
+        }
+        let dot = if stored.finish.is_some() {
+            // The retry of a resumed put finds its own head. Any other version is concurrent with that, and must stay.
             let earlier = self.store.get(&key).await?;
-            is_taken |= earlier.is_none_or(|entry| entry.value != value);
-        }
-        if is_taken {
-            return Err(FileError::UploadTaken(self.file.key().clone()).into());
-        }
-        replaced.retain(|id| *id != self.id);
-        let dot = replace(self.store, now, Some(Op::put(key, value)), &replaced).await?;
+            let earlier = earlier.filter(|entry| entry.value == value);
+            let earlier = earlier.ok_or_else(taken)?;
+            self.store.confirm(self.file).await?;
+            Some(earlier.dot)
+        } else {
+            // A removal begins with the lowest chunk that it has listed, which is one of these.
+            let first = head.chunks().take(CHUNKS_IN_FLIGHT);
+            let first = first.map(|name| check(self.file.chunk(self.id, name)).if_expiry(None));
+            let mut ops = Vec::from_iter(first);
+            ops.push(Op::put(key, value).if_absent());
+            replace(self.store, now, ops, &replaced).await?
+        };
         Ok(Uploaded {
             id: self.id.to_string(),
             length: head.length,
