@@ -1,13 +1,14 @@
-//! A holder that knows a request's outcome responds to retries with it. A request has one outcome, with four exceptions:
+//! A holder that knows a request's outcome responds to retries with it. A request has one outcome, with five exceptions:
 //!
 //! - It skips the quorum check: the retry of a local write, or of one below the write quorum, can overtake its block.
 //! - It reached two runs of an engine without agreement, and a fault came before its confirmation.
+//! - Its plain attempt reached an engine, and after a fault the holders have agreed on its fence.
 //! - It is a batch that a member of 0.5.0 or 0.6.0 sent to an engine, and that an upgraded member has retried by agreement after a fault.
 //! - Two edge replicas were each asked for it. A rebase also repeats a request, with the same outcome under another dot.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crdt::internal::Manifest;
+use crdt::internal::{Manifest, fence_id};
 use crdt::{Answer, Block, DatabaseId, Dot, RequestId, WriteSet};
 use hoarder_proto::Durability;
 use hoarder_proto::registry::{Registry, registry_id};
@@ -59,11 +60,15 @@ pub(super) struct Once {
     submissions: BTreeMap<RequestId, u64>,
     /// The node and run of each of those engines.
     engines: BTreeMap<RequestId, BTreeSet<EngineRun>>,
+    /// The request that each possible fence belongs to.
+    fences: BTreeMap<RequestId, RequestId>,
+    /// The requests whose fence a node has merged.
+    fenced: BTreeSet<RequestId>,
     /// The batches for which an old member has asked for no agreement.
     plain_batches: BTreeSet<RequestId>,
     /// Conditional writes and batches that may do without agreement, and may be in a proposal too.
     proposed: BTreeSet<RequestId>,
-    /// Each outcome that a node has recorded for one of those.
+    /// Each outcome that a node has recorded.
     recorded: BTreeSet<RecordedOutcome>,
 }
 
@@ -89,6 +94,7 @@ impl Once {
 
     fn call_begins(&mut self, node: NodeId, database: &DatabaseId, asked: &Asked, model: &Model) {
         self.note_exemption(database, asked, model);
+        self.fences.insert(fence_id(asked.request), asked.request);
         // A database that was dropped and created again has none of the records.
         if self.databases.entry(asked.request).or_insert(*database) != database {
             self.exempt.insert(asked.request);
@@ -109,11 +115,15 @@ impl Once {
         self.submissions.get(request).is_some_and(|it| *it > 1)
     }
 
+    fn has_both_attempts(&self, request: &RequestId) -> bool {
+        self.fenced.contains(request) && self.engines.contains_key(request)
+    }
+
     fn may_repeat(&self, request: &RequestId) -> bool {
         let has_failed_over = self.engines.get(request).is_some_and(|it| it.len() > 1);
         let is_disturbed = self.faults && !self.undisturbed.contains(request);
-        self.exempt.contains(request)
-            || (is_disturbed && (has_failed_over || self.proposed.contains(request)))
+        let has_both_kinds = self.proposed.contains(request) || self.has_both_attempts(request);
+        self.exempt.contains(request) || (is_disturbed && (has_failed_over || has_both_kinds))
     }
 }
 
@@ -123,18 +133,14 @@ impl Check for Once {
     }
 
     fn committed(&mut self, node: NodeId, set: &WriteSet, _: &Model) -> Verdict {
-        let records = set
-            .requests
-            .iter()
-            .filter(|(request, _)| self.proposed.contains(request));
-        self.recorded
-            .extend(records.map(|(request, record)| RecordedOutcome {
-                node,
-                outcome: RequestOutcome {
-                    request: *request,
-                    dot: record.dot,
-                },
-            }));
+        for (request, record) in &set.requests {
+            self.fenced.extend(self.fences.get(request));
+            let outcome = RequestOutcome {
+                request: *request,
+                dot: record.dot,
+            };
+            self.recorded.insert(RecordedOutcome { node, outcome });
+        }
         if !self.faults && set.database == registry_id() {
             let registry = self.registries.entry(node).or_default();
             for write in &set.rows {
@@ -199,9 +205,11 @@ impl Check for Once {
                 };
                 let is_weak =
                     asked.durability.is_some() && !model.quorums.needs_agreement(database, asked);
-                let is_overtaken = (is_weak || self.plain_batches.contains(&asked.request))
-                    && is_proposed(dot)
-                    && first.is_some_and(|it| !is_proposed(it));
+                let has_both_attempts = self.has_both_attempts(&asked.request);
+                let is_overtaken =
+                    (is_weak || has_both_attempts || self.plain_batches.contains(&asked.request))
+                        && is_proposed(dot)
+                        && first.is_some_and(|it| !is_proposed(it));
                 let outcome = RequestOutcome {
                     request: asked.request,
                     dot: *dot,
@@ -209,10 +217,12 @@ impl Check for Once {
                 // The response has the outcome of the commit, here or at a delegate. A higher copy may have arrived since.
                 let was_outcome = self.committed.contains(&outcome) && first.is_some();
                 // The same for a retry that found its record in a proposal, which no engine responds to.
-                let was_recorded = self.recorded.contains(&RecordedOutcome {
+                let recorded = RecordedOutcome {
                     node: *node,
                     outcome,
-                });
+                };
+                let was_recorded = self.recorded.contains(&recorded)
+                    && (has_both_attempts || self.proposed.contains(&asked.request));
                 let one_of_them = (is_unsure || is_overtaken || was_outcome || was_recorded)
                     && answers(model, *database, dot, &asked.request);
                 if !one_of_them
