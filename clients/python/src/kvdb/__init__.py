@@ -14,11 +14,13 @@ from ._blocking import Client, DatabasesWatch, Lease, LocalMap, Registration, Wa
 from ._cluster import Cluster
 from ._databases import AsyncDatabasesWatch, DatabaseEvent
 from ._errors import ConditionFailed, Error, LeaseLost, MaybeWritten, Outcome
+from ._files import FileInfo, RemovedFile, UnfinishedUpload
 from ._groups import IssuedTicket, RemainingAccess, Subscriber, Subscription
 from ._lease import AsyncLease, AsyncRegistration
 from ._model import Backlog, Delete, Entry, Event, Put, Written
 from ._node import NodeClient, start, start_peer, start_replica
 from ._salvage import SalvageFile
+from ._transfer import FileVersion, Uploaded
 from ._trash import LostValue, SkippedKey, Undone
 from ._watch import AsyncLocalMap, AsyncWatch
 
@@ -44,6 +46,8 @@ __all__ = [
     "Entry",
     "Error",
     "Event",
+    "FileInfo",
+    "FileVersion",
     "IssuedTicket",
     "Lease",
     "LeaseLost",
@@ -55,11 +59,14 @@ __all__ = [
     "Put",
     "Registration",
     "RemainingAccess",
+    "RemovedFile",
     "SalvageFile",
     "SkippedKey",
     "Subscriber",
     "Subscription",
     "Undone",
+    "UnfinishedUpload",
+    "Uploaded",
     "Watch",
     "Written",
     "start",

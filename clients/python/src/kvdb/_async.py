@@ -12,6 +12,7 @@ from typing import Literal, Self
 from ._backlog import Backlogs
 from ._databases import AsyncDatabasesWatch
 from ._errors import Error
+from ._files import Files
 from ._keys import Keys
 from ._lease import AsyncLease, AsyncRegistration, log
 from ._model import MAX_TTL, Duration, Value, checked_key, seconds, to_bytes
@@ -27,7 +28,7 @@ MAX_LOCK_WATCH = 10
 MAX_RETRY_FOR = 3600
 
 
-class AsyncClient(Keys, Backlogs, Salvage, Trash):
+class AsyncClient(Keys, Files, Backlogs, Salvage, Trash):
     """A client of one database, for one event loop and one process. Connections open on first use.
 
     A write that is cancelled may still take effect. Give it a `request` id to be able to repeat it.

@@ -13,6 +13,7 @@ from typing import Any, Concatenate, Generic, Literal, ParamSpec, Self, TypeVar,
 from ._async import AsyncClient
 from ._databases import AsyncDatabasesWatch, DatabaseEvent
 from ._errors import Error, LeaseLost
+from ._files import FileInfo
 from ._keys import ListOptions, ReadOptions, Swap
 from ._lease import AsyncLease, AsyncRegistration
 from ._model import MAX_TTL, Delete, Duration, Entry, Event, Value, normal_key, seconds, to_bytes
@@ -300,6 +301,10 @@ class Client(Blocking[AsyncClient]):
     batch = blocking(AsyncClient.batch)
     write_many = blocking(AsyncClient.write_many)
     delete_prefix = blocking(AsyncClient.delete_prefix)
+    put_file = blocking(AsyncClient.put_file)
+    get_file = blocking(AsyncClient.get_file)
+    delete_file = blocking(AsyncClient.delete_file)
+    delete_uploads = blocking(AsyncClient.delete_uploads)
     backlog = blocking(AsyncClient.backlog)
     wait_sent = blocking(AsyncClient.wait_sent)
     share = blocking(AsyncClient.share)
@@ -316,6 +321,15 @@ class Client(Blocking[AsyncClient]):
     undo = blocking(AsyncClient.undo)
     undo_prefix = blocking(AsyncClient.undo_prefix)
     empty_trash = blocking(AsyncClient.empty_trash)
+
+    def files(self, prefix: str = "/", **options: Unpack[ReadOptions]) -> Iterator[FileInfo]:
+        """Yields the files at or below a prefix; see `AsyncClient.files`."""
+        after = None
+        while True:
+            files, after = self._runner.run(self._inner._files_page(prefix, after, options))
+            yield from files
+            if after is None:
+                return
 
     def trash(self, prefix: str = "/", *, exact: bool = False) -> Iterator[LostValue]:
         """Yields the values that the server has lost; see `AsyncClient.trash`."""

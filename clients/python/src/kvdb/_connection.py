@@ -93,7 +93,8 @@ class Connection(asyncio.Protocol):
         self._http = h11.Connection(h11.CLIENT)
         self._transport: asyncio.Transport | None = None
         self._failure: Exception | None = None
-        self._received = asyncio.Event()
+        self._changed = asyncio.Event()
+        self._is_full = False
         self._unread = 0
         self._idle_since = 0.0
 
@@ -119,19 +120,35 @@ class Connection(asyncio.Protocol):
         self._unread += len(data)
         if self._transport and self._unread > MAX_UNREAD_BYTES:
             self._transport.pause_reading()
-        self._received.set()
+        self._changed.set()
+
+    def pause_writing(self) -> None:
+        self._is_full = True
+
+    def resume_writing(self) -> None:
+        self._is_full = False
+        self._changed.set()
 
     def connection_lost(self, error: Exception | None) -> None:
         self._transport, self._failure = None, error
         if error is None:
             self._http.receive_data(b"")
-        self._received.set()
+        self._changed.set()
 
-    def send(self, request: h11.Request, body: bytes) -> None:
+    def send(self, *events: h11.Event) -> None:
         if self._transport is None:
             raise self._failure or ConnectionError("the server closed the connection")
-        events = request, h11.Data(body), h11.EndOfMessage()
         self._transport.write(b"".join(self._http.send(event) or b"" for event in events))
+
+    @property
+    def is_interrupted(self) -> bool:
+        """During a request: whether the server has already responded or disconnected."""
+        return self._unread > 0 or self._transport is None
+
+    async def drain(self) -> None:
+        while self._is_full and not self.is_interrupted:
+            self._changed.clear()
+            await self._changed.wait()
 
     def next_event(self) -> h11.Event | None:
         """Returns None if the caller must `receive` first."""
@@ -145,8 +162,8 @@ class Connection(asyncio.Protocol):
         if self._transport is None:
             raise self._failure or ConnectionError("the server closed the connection")
         self._resume()
-        self._received.clear()
-        await self._received.wait()
+        self._changed.clear()
+        await self._changed.wait()
 
     def _resume(self) -> None:
         unread, self._unread = self._unread, 0

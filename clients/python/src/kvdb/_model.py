@@ -8,8 +8,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from datetime import timedelta
 from functools import cache
-from typing import Any, Literal
+from typing import Any, Literal, TypeVar
 
+Record = TypeVar("Record")
 Duration = float | timedelta
 """A number counts seconds."""
 Value = bytes | str
@@ -141,6 +142,11 @@ def to_bytes(value: Value) -> bytes:
     if not isinstance(value, bytes | bytearray | memoryview):
         raise TypeError(f"a value must be bytes or str, not {type(value).__name__}")
     return bytes(value)
+
+
+def decode_fields(kind: type[Record], record: Any) -> Record:
+    """Builds a dataclass from the JSON fields of the same names."""
+    return kind(**{name: record[name] for name in kind.__annotations__})
 
 
 def checked_key(key: str) -> str:

@@ -8,8 +8,8 @@ import asyncio
 import math
 import re
 import ssl
-from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
-from contextlib import asynccontextmanager, closing, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, closing, suppress
 from dataclasses import dataclass
 from time import monotonic
 from typing import Any
@@ -21,6 +21,8 @@ from ._connection import Connection, Host
 from ._naming import MemberProcess
 
 Headers = Mapping[str, str]
+Pieces = Callable[[], Awaitable[bytes]]
+"""Returns the next piece of a body, which is empty only at its end."""
 
 PROBE_AFTER = 0.6
 # Silence is counted in ticks, so that a blocked event loop is not mistaken for a frozen server.
@@ -82,26 +84,35 @@ class Server:
         self._monitor: asyncio.Task[None] | None = None
         self._closed = False
 
-    async def send(self, method: str, target: str, headers: Headers, body: bytes) -> "Response":
-        """Nothing was sent if this fails. The caller must close the response."""
+    async def send(self, method: str, target: str, headers: Headers, body: bytes | None, limit: float) -> "Response":
+        """Nothing was sent if this fails. The caller must close the response.
+
+        Without a `body`, the request continues in `Response.send_body`. `limit` ends each later wait, even if the server
+        responds to probes.
+        """
         if not self._host.known:
             # A slow name server says nothing about this server.
             async with self.guard(math.inf):
                 await self._host.resolve()
         async with self.guard():
             connection = await self._send(method, target, headers, body)
-        allowed = min(self._probe_timeout * (1 + len(body) // UPLOAD_STEP_BYTES), MAX_UPLOAD_PROBE_TIMEOUT)
-        return Response(self, connection, allowed)
+        return Response(self, connection, len(body or b""), limit)
 
-    async def _send(self, method: str, target: str, headers: Headers, body: bytes) -> Connection:
+    def max_silence(self, uploaded: int) -> float:
+        return min(self._probe_timeout * (1 + uploaded // UPLOAD_STEP_BYTES), MAX_UPLOAD_PROBE_TIMEOUT)
+
+    async def _send(self, method: str, target: str, headers: Headers, body: bytes | None) -> Connection:
         fields = [("host", self._authority), *headers.items()]
-        if method not in ("GET", "HEAD"):
+        if body is None:
+            fields.append(("transfer-encoding", "chunked"))
+        elif method not in ("GET", "HEAD"):
             fields.append(("content-length", str(len(body))))
         request = h11.Request(method=method, target=self._base + target, headers=fields)
         while self._idle and not self._idle[-1].is_reusable():
             self._idle.pop().close()
         connection = self._idle.pop() if self._idle else await Connection.open(self._host, self._tls)
-        connection.send(request, body)
+        rest = [] if body is None else [h11.Data(body), h11.EndOfMessage()]
+        connection.send(request, *rest)
         return connection
 
     def release(self, connection: Connection) -> None:
@@ -119,9 +130,9 @@ class Server:
             self._idle.pop().close()
 
     @asynccontextmanager
-    async def guard(self, max_silence: float = 0) -> AsyncIterator[None]:
+    async def guard(self, max_silence: float = 0, limit: float = RESPONSE_TIMEOUT) -> AsyncIterator[None]:
         """Raises `TimeoutError` in place of waiting for a frozen server."""
-        async with asyncio.timeout(0 if self._closed else RESPONSE_TIMEOUT) as timeout:
+        async with asyncio.timeout(0 if self._closed else limit) as timeout:
             if self._monitor is None or self._monitor.done():
                 self._monitor = self._spawn(self._probe_while_waiting())
             wait = Wait(timeout, monotonic(), max(max_silence, self._probe_timeout))
@@ -184,17 +195,35 @@ class Server:
 class Response:
     """Owns a connection until it is closed. Each wait has its own guard, so that progress counts as a sign of life."""
 
-    def __init__(self, server: Server, connection: Connection, max_silence: float) -> None:
+    def __init__(self, server: Server, connection: Connection, uploaded: int, limit: float) -> None:
         self.server = server
         self.status = 0
         self.headers: Headers = {}
         self._connection = connection
-        self._max_silence = max_silence
+        self._uploaded = uploaded
+        self._limit = limit
         self._closed = False
+
+    def _guard(self) -> AbstractAsyncContextManager[None]:
+        return self.server.guard(self.server.max_silence(self._uploaded), self._limit)
+
+    async def send_body(self, pieces: Pieces) -> None:
+        """Streams the request's body, until it ends or the server interrupts it."""
+        while True:
+            piece = await pieces()
+            if self._connection.is_interrupted:
+                return
+            if not piece:
+                self._connection.send(h11.EndOfMessage())
+                return
+            self._connection.send(h11.Data(piece))
+            self._uploaded += len(piece)
+            async with self._guard():
+                await self._connection.drain()
 
     async def _next(self) -> h11.Event:
         while (event := self._connection.next_event()) is None:
-            async with self.server.guard(self._max_silence):
+            async with self._guard():
                 await self._connection.receive()
         return event
 

@@ -16,7 +16,7 @@ from urllib.parse import urlencode
 
 from ._deadline import MIN_DEADLINE, NO_DEADLINE, RESPONSE_GRACE, Deadline, Expired
 from ._errors import Error, MaybeWritten, Misconfigured, final, from_response, is_tls_refusal
-from ._server import UPLOAD_STEP_BYTES, Headers, Response, Server
+from ._server import RESPONSE_TIMEOUT, UPLOAD_STEP_BYTES, Headers, Pieces, Response, Server
 
 T = TypeVar("T")
 Params = Mapping[str, str | int | Deadline | None]
@@ -55,6 +55,7 @@ class Lane(NamedTuple):
 
     is_change: bool
     is_upload: bool
+    is_transfer: bool
     has_precondition: bool
     durability: object
     read_options: frozenset[str]
@@ -75,10 +76,13 @@ class Call:
     effect: str | None = None
     """For a write without a request id: what an unanswered attempt may have done."""
     repeat: Literal["always", "unless_written", "if_not_ready", "never"] = "always"
+    pieces: Pieces | None = None
+    """A streamed body, in place of `body`."""
+    response_timeout: float = RESPONSE_TIMEOUT
 
     @property
     def is_change(self) -> bool:
-        return self.method not in ("GET", "HEAD") and self.route not in ("get-many", "/v1/watch")
+        return self.method not in ("GET", "HEAD") and self.route not in ("get-many", "uploads", "/v1/watch")
 
     @property
     def has_precondition(self) -> bool:
@@ -93,7 +97,9 @@ class Call:
     def lane(self) -> Lane:
         is_upload = len(self.body or b"") > UPLOAD_STEP_BYTES
         read_options = frozenset(filter(self.params.get, ("stale", "confirmed", "at")))
-        return Lane(self.is_change, is_upload, self.has_precondition, self.params.get("durability"), read_options)
+        is_transfer = self.route == "files" and self.method != "DELETE"
+        durability = self.params.get("durability")
+        return Lane(self.is_change, is_upload, is_transfer, self.has_precondition, durability, read_options)
 
     def retried(self, began: float) -> "Call":
         """The server refuses a retry if the database has been dropped since the first attempt."""
@@ -319,23 +325,32 @@ class Transport:
         call: Call,
         attempt: Callable[[Server], Awaitable[T]],
         may_repeat: Callable[[Error], bool] = lambda _: True,
+        progress: Callable[[], int] = lambda: 0,
     ) -> T:
-        """Tries each server once, and then again with backoff while the failure is temporary and there is time."""
+        """Tries each server once, and then again with backoff while the failure is temporary and there is time.
+
+        That time starts again after each attempt that has raised `progress` to a new high.
+        """
         self.check_process()
         self._pid = os.getpid()
         give_up, pauses, tried = monotonic() + self._retry_for, backoff(0.02, 1), 0
         usable = set(self.servers)
+        furthest = progress()
         self._calls += 1
         try:
             while True:
                 try:
-                    async with nullcontext() if call.urgent else self._slot(call):
+                    async with nullcontext() if call.urgent else self.slot(call):
                         server = self.servers[self._current]
                         return await attempt(server)
                 except Expired:
                     raise
                 except Error as error:
                     tried += 1
+                    if progress() > furthest:
+                        furthest = progress()
+                        give_up = monotonic() + self._retry_for
+                        pauses = backoff(0.02, 1)
                     is_down = error.code in ("not_ready", "closed") or (error.code is None and error.retry)
                     is_down |= isinstance(error, Misconfigured)
                     # Overload, a full disk or a lost link may affect only this member.
@@ -355,9 +370,10 @@ class Transport:
             self._calls -= 1
 
     @asynccontextmanager
-    async def _slot(self, call: Call) -> AsyncIterator[None]:
+    async def slot(self, call: Call) -> AsyncIterator[None]:
         if (slots := self._slots.get(lane := call.lane)) is None:
-            slots = self._slots[lane] = asyncio.Semaphore(MAX_LANE_UPLOADS if lane.is_upload else MAX_LANE_CALLS)
+            is_large = lane.is_upload or lane.is_transfer
+            slots = self._slots[lane] = asyncio.Semaphore(MAX_LANE_UPLOADS if is_large else MAX_LANE_CALLS)
         try:
             async with asyncio.timeout(call.deadline.timeout()):
                 await slots.acquire()
@@ -372,7 +388,8 @@ class Transport:
         """The path and query of a call that is within the limits."""
         size = len(call.body or b"")
         if call.route == "keys" and size > MAX_VALUE_BYTES:
-            raise Error(f"the value has {size} bytes; the limit is {MAX_VALUE_BYTES}", "value_too_long")
+            remedy = "store larger data as a file, with put_file()"
+            raise Error(f"the value has {size} bytes; the limit is {MAX_VALUE_BYTES}; {remedy}", "value_too_long")
         if size > MAX_REQUEST_BYTES:
             raise Error(f"the request has {size} bytes; the limit is {MAX_REQUEST_BYTES}", "body_too_long")
         given = {name: value for name, value in call.params.items() if value is not None}
@@ -410,14 +427,19 @@ class Transport:
         timeout = asyncio.timeout(call.deadline.timeout(RESPONSE_GRACE))
         try:
             async with timeout:
-                if self._max_delay is not None and call.is_change:
+                # The limit would end an upload that is still being sent.
+                if self._max_delay is not None and call.is_change and not call.pieces:
                     not_after = await self._not_after(server, self._max_delay)
                     call = replace(call, headers={**call.headers, "kvdb-not-after-ms": not_after})
                     # Less of the deadline is left now.
                     target = self._target(call)
-                response = await server.send(call.method, target, {**self._headers, **call.headers}, call.body or b"")
+                headers = {**self._headers, **call.headers}
+                content = None if call.pieces else call.body or b""
+                response = await server.send(call.method, target, headers, content, call.response_timeout)
                 sent = True
                 try:
+                    if call.pieces:
+                        await response.send_body(call.pieces)
                     await response.read_head()
                     server.process.observe(response.headers)
                     if self._headers.get("kvdb-fleet") == "any" and response.status < 500:
