@@ -94,6 +94,7 @@ func SetAside() Option { return Option{name: "set_aside", value: "true"} }
 func Merge() Option { return Option{name: "merge", value: "true"} }
 
 // Force makes [Client.Unsubscribe] remove the copy even if no connected writer has all its writes, or the server is the owner.
+// It makes [Client.DeleteUploads] include the uploads of other nodes, which destroys a version that is still arriving.
 func Force() Option { return Option{name: "force", value: "true"} }
 
 // Share returns a secret ticket, with which any number of nodes can subscribe to this database for the [TTL], or a day.

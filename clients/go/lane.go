@@ -1,6 +1,9 @@
 package kvdb
 
-import "context"
+import (
+	"context"
+	"net/http"
+)
 
 const (
 	// Further calls of a lane queue, so that a burst uses up neither file descriptors nor a server's connections.
@@ -11,14 +14,15 @@ const (
 
 // lane is what a call waits for at its server. A call never queues behind those of another lane.
 type lane struct {
-	isChange, isUpload, hasPrecondition bool
-	durability                          string
-	stale, confirmed, at                bool
+	isChange, isUpload, isTransfer, hasPrecondition bool
+	durability                                      string
+	stale, confirmed, at                            bool
 }
 
 func (c call) lane() lane {
 	return lane{
 		isChange: c.isChange(), isUpload: len(c.body) > uploadStepBytes, hasPrecondition: c.hasPrecondition(),
+		isTransfer: c.route == "files" && c.method != http.MethodDelete,
 		durability: c.params.Get("durability"),
 		stale:      c.params.Has("stale"), confirmed: c.params.Has("confirmed"), at: c.params.Has("at"),
 	}
@@ -28,7 +32,7 @@ func (c *Client) slots(id lane) chan struct{} {
 	slots, found := c.lanes.Load(id)
 	if !found {
 		size := maxLaneCalls
-		if id.isUpload {
+		if id.isUpload || id.isTransfer {
 			size = maxLaneUploads
 		}
 		slots, _ = c.lanes.LoadOrStore(id, make(chan struct{}, size))

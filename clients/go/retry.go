@@ -57,6 +57,12 @@ type call struct {
 	process string
 	// deadline starts in send, unless several requests share it.
 	deadline deadline
+	// stream is a streamed body, in place of body.
+	stream *uploadBody
+	// responseTimeout is the constant of that name if zero.
+	responseTimeout time.Duration
+	// progress may be nil. The time for retries starts again after each attempt that has raised it to a new high.
+	progress *int64
 }
 
 func post(route string, params url.Values, json []byte) call {
@@ -64,7 +70,7 @@ func post(route string, params url.Values, json []byte) call {
 }
 
 func (c call) isChange() bool {
-	return c.method != http.MethodGet && c.method != http.MethodHead && c.route != "get-many"
+	return c.method != http.MethodGet && c.method != http.MethodHead && c.route != "get-many" && c.route != "uploads"
 }
 
 // target returns the path and query of a call that is within the limits.
@@ -77,7 +83,9 @@ func (c call) target(base string) (string, *Error) {
 	query := c.deadline.apply(c.params).Encode()
 	switch {
 	case c.route == "keys" && len(c.body) > maxValueBytes:
-		return "", tooLong("value", len(c.body), maxValueBytes)
+		err := tooLong("value", len(c.body), maxValueBytes)
+		err.cause = fmt.Errorf("%w; store larger data as a file, with PutFile", err.cause)
+		return "", err
 	case len(c.body) > maxRequestBytes:
 		return "", tooLong("body", len(c.body), maxRequestBytes)
 	case len(query) > maxQueryBytes:
@@ -170,6 +178,8 @@ func (c *Client) send(ctx context.Context, call call, read func(http.Header, *bo
 func (c *Client) retry(ctx context.Context, call call, attempt func(*server) (err *Error, again bool)) *Error {
 	giveUp, pauses := time.Now().Add(c.retryFor), backoff{20 * time.Millisecond, time.Second}
 	misconfigured := map[*server]bool{}
+	progress := cmp.Or(call.progress, new(int64))
+	furthest := *progress
 	for tried := 1; ; tried++ {
 		release := c.takeSlot(ctx, call)
 		server := c.servers[c.current.Load()]
@@ -177,6 +187,11 @@ func (c *Client) retry(ctx context.Context, call call, attempt func(*server) (er
 		release()
 		if err == nil || errors.Is(err, errDeadline) {
 			return err
+		}
+		if *progress > furthest {
+			furthest = *progress
+			giveUp = time.Now().Add(c.retryFor)
+			pauses = backoff{20 * time.Millisecond, time.Second}
 		}
 		isDown := err.misconfigured || err.Code == "not_ready" || err.Code == "closed" || (err.Code == "" && err.Retry)
 		// Overload, a full disk or a lost link may affect only this member.
@@ -229,7 +244,8 @@ func (c *Client) attempt(parent context.Context, server *server, call call, read
 		return tooLong
 	}
 	var notAfter string
-	if c.maxDelay > 0 && call.isChange() {
+	// The limit would end an upload that is still being sent.
+	if c.maxDelay > 0 && call.isChange() && call.stream == nil {
 		var failure *Error
 		if notAfter, failure = c.notAfter(parent, server, call.deadline); failure != nil {
 			return failure
@@ -262,7 +278,16 @@ func (c *Client) attempt(parent context.Context, server *server, call call, read
 	if !call.began.IsZero() {
 		request.Header.Set("kvdb-retry-age-ms", strconv.FormatInt(time.Since(call.began).Milliseconds(), 10))
 	}
-	started, done := time.Now(), server.guard(abort, len(call.body))
+	guard := func(uploaded int64) (done func()) {
+		return server.guard(abort, uploaded, cmp.Or(call.responseTimeout, responseTimeout))
+	}
+	started := time.Now()
+	var done func()
+	if call.stream != nil {
+		done = call.stream.attach(request, guard)
+	} else {
+		done = guard(int64(len(call.body)))
+	}
 	response, err := c.http.RoundTrip(request)
 	done()
 	if err != nil && (parent.Err() != nil || context.Cause(ctx) == errDeadline) {
@@ -274,7 +299,8 @@ func (c *Client) attempt(parent context.Context, server *server, call call, read
 		}
 		server.process.observe(response.Header.Get(processHeader))
 		stream := &body{response.Body, server, abort}
-		if response.StatusCode != http.StatusOK && response.StatusCode != http.StatusCreated {
+		isPart := response.StatusCode == http.StatusPartialContent && call.header.Get("Range") != ""
+		if response.StatusCode != http.StatusOK && response.StatusCode != http.StatusCreated && !isPart {
 			content, _ := readAll(stream)
 			if call.method == http.MethodHead {
 				// Only a body tells an absent key from an absent database.

@@ -53,13 +53,15 @@ type waiter struct {
 	abort context.CancelCauseFunc
 	// silence is how long probes have gone unanswered during this wait.
 	silence, maxSilence time.Duration
+	// limit ends the wait even if the server responds to probes.
+	limit time.Duration
 }
 
 // guard calls abort if the server freezes before done is called.
-func (s *server) guard(abort context.CancelCauseFunc, uploadBytes int) (done func()) {
+func (s *server) guard(abort context.CancelCauseFunc, uploadBytes int64, limit time.Duration) (done func()) {
 	timeout := s.client.probeTimeout
 	extended := min(timeout*time.Duration(1+uploadBytes/uploadStepBytes), maxUploadProbeTimeout)
-	w := &waiter{since: time.Now(), abort: abort, maxSilence: max(timeout, extended)}
+	w := &waiter{since: time.Now(), abort: abort, maxSilence: max(timeout, extended), limit: limit}
 	s.mutex.Lock()
 	defer s.mutex.Unlock()
 	s.waiting[w] = struct{}{}
@@ -159,7 +161,7 @@ func (s *server) countSilence(responded bool) time.Duration {
 		if w.silence += probeTick; responded {
 			w.silence = 0
 		}
-		if w.silence >= w.maxSilence || time.Since(w.since) > responseTimeout {
+		if w.silence >= w.maxSilence || time.Since(w.since) > w.limit {
 			w.abort(errFrozen)
 		}
 		longest = max(longest, w.maxSilence)
@@ -188,7 +190,7 @@ type body struct {
 }
 
 func (b *body) Read(buffer []byte) (int, error) {
-	defer b.server.guard(b.abort, 0)()
+	defer b.server.guard(b.abort, 0, responseTimeout)()
 	return b.source.Read(buffer)
 }
 
