@@ -3,6 +3,7 @@
 Each case runs in all languages at once, on separate keys unless they compete, so that the suite pays for each fault only once.
 """
 
+import hashlib
 import json
 import operator
 import os
@@ -13,7 +14,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -23,7 +24,7 @@ import pytest
 
 from cluster import ADMIN_TOKEN, BINARY, ENVIRONMENT, ROOT, TIMEOUT, Cluster, Node, program, run, wait_until
 from conformance.driver import LANGUAGES, CallError, Driver, Remote, commands
-from conformance.faults import Action, Fault, Fleet, Member, Proxy, frozen
+from conformance.faults import Action, Fault, Fleet, Member, Proxy, Relay, frozen
 from conformance.packages import Packages
 
 HOUR_MS = 3_600_000
@@ -31,6 +32,10 @@ RETRY_MS = TIMEOUT * 1000 * 3 // 4
 # Leaves a loaded machine some seconds for a renewal.
 SHORT_TTL_MS = 9000
 LEASE_TTL_MS = 3000
+CHUNK_BYTES = 512 << 10
+FILE_BYTES = 4 * CHUNK_BYTES + 1
+# Where a relay interrupts a file.
+CUT_BYTES = 3 * CHUNK_BYTES
 # A watch omits a value over 64 KiB.
 LARGE = bytes(range(256)) * 300
 # The second attempt takes a lock unnoticed. A redirect is retryable, but ends the retries of a single call.
@@ -437,6 +442,173 @@ def test_bad_input_is_named_and_not_retried(user: User) -> None:
         with pytest.raises(CallError, match="server"):
             user.connect(servers)
     assert user.stored() is None
+
+
+# Files
+
+
+def random_file(path: Path, length: int = FILE_BYTES) -> bytes:
+    content = secrets.token_bytes(length)
+    path.write_bytes(content)
+    return content
+
+
+def stored_file(user: User) -> bytes | None:
+    """Reads a file without the library."""
+    response = user.fleet.admin.request("GET", "files", params={"key": user.key()})
+    assert response.status_code in (200, 404), response.text
+    return response.content if response.ok else None
+
+
+def wait_for_chunks(user: User) -> None:
+    def is_stored() -> bool:
+        files = user.fleet.admin.json("GET", "list-files", params={"prefix": user.key()})["files"]
+        return any(upload["stored"] >= 2 * CHUNK_BYTES for file in files for upload in file["unfinished"])
+
+    wait_until(is_stored)
+
+
+@contextmanager
+def piped(path: Path, content: bytes) -> Iterator[str]:
+    def write() -> None:
+        with suppress(BrokenPipeError):
+            path.write_bytes(content)
+
+    os.mkfifo(path)
+    threading.Thread(target=write, daemon=True).start()
+    yield str(path)
+    path.unlink()
+
+
+def test_files_round_trip(user: User, tmp_path: Path) -> None:
+    db, key = user.connect(), user.key("a b+c%2F?&#=é")
+    source, copy = tmp_path / "source", tmp_path / "copy"
+    copy.touch(0o600)
+    for length, stream in (0, False), (1, True), (CHUNK_BYTES, True), (2 * CHUNK_BYTES + 1, False):
+        content = random_file(source, length)
+        uploaded = db("put_file", key, path=str(source), stream=stream)
+        assert (uploaded["length"], uploaded["resumed"]) == (length, 0)
+        version = db("get_file", key, path=str(copy), stream=stream)
+        assert copy.read_bytes() == content
+        assert version["sha256"] == uploaded["sha256"] == hashlib.sha256(content).hexdigest()
+        assert db("files", user.prefix) == [{"key": key, "versions": [version], "unfinished": []}]
+    assert copy.stat().st_mode & 0o777 == 0o600
+    if user.driver.language != "tokio":
+        assert db("get_file", key, path=str(copy), version=version["id"]) == version
+        assert_refused(db.fails("get_file", key, path=str(copy), version="0" * len(version["id"])), "key_not_found")
+    assert db("delete_file", key) == {"versions": 1, "unfinished": 0, "kept": 0}
+    assert_refused(db.fails("get_file", key, path=str(copy)), "key_not_found")
+    assert (copy.read_bytes(), sorted(tmp_path.iterdir()), db("files", user.prefix)) == (content, [copy, source], [])
+
+
+def test_file_that_cannot_be_stored_is_refused_before_it_is_sent(user: User, tmp_path: Path) -> None:
+    with Relay(user.fleet.admin, CHUNK_BYTES) as relay, (tmp_path / "sparse").open("wb") as sparse:
+        db = user.connect([relay.url])
+        sparse.truncate((16 << 30) + 1)
+        assert_refused(db.fails("put_file", user.key(), path=sparse.name), "body_too_long")
+        sparse.truncate(0)
+        for path in tmp_path, tmp_path / "absent":
+            error = db.fails("put_file", user.key(), path=str(path))
+            assert (error.outcome, error.retry, str(path) in error.message) == ("not_written", False, True)
+        remedy = "PutFile" if user.driver.language == "go" else "put_file"
+        assert remedy in db.fails("put", user.key(), bytes((1 << 20) + 1)).message
+        assert not relay.has_triggered
+
+
+def test_quota_refuses_a_file_with_its_cause(users: list[User], cluster: Cluster, tmp_path: Path) -> None:
+    node = cluster.add()
+    node.flags += ["--store-quotas-mib", "default=1"]
+    node.start()
+    random_file(tmp_path / "source")
+    with Relay(node, CHUNK_BYTES) as relay:
+        for user in users:
+            error = user.connect([relay.url], token=None, retry_ms=0).fails(
+                "put_file", user.key(), path=str(tmp_path / "source")
+            )
+            assert (error.code, error.outcome, "quota" in error.message) == ("disk_full", "not_written", True)
+        assert not relay.has_triggered
+
+
+def test_upload_resumes_only_from_matching_chunks(user: User, tmp_path: Path) -> None:
+    source, other = tmp_path / "source", tmp_path / "other"
+    content = random_file(source)
+    with Relay(user.fleet.admin, CUT_BYTES, lambda: wait_for_chunks(user)) as relay:
+        error = user.connect([relay.url], retry_ms=0).fails("put_file", user.key(), path=str(source))
+    assert (error.retry, stored_file(user)) == (True, None)
+    db = user.connect()
+    other.write_bytes(bytes([content[0] ^ 1]) + content[1:])
+    assert db("put_file", user.key(), path=str(other))["resumed"] == 0
+    assert stored_file(user) == other.read_bytes()
+    assert db("put_file", user.key(), path=str(source))["resumed"] >= 2 * CHUNK_BYTES
+    assert stored_file(user) == content
+
+
+def test_upload_resumes_at_the_next_server(user: User, tmp_path: Path) -> None:
+    content = random_file(tmp_path / "source")
+    with Relay(user.fleet.admin, CUT_BYTES, lambda: wait_for_chunks(user)) as relay:
+        db = user.connect([relay.url, user.fleet.urls[0]])
+        assert db("put_file", user.key(), path=str(tmp_path / "source"))["resumed"] >= 2 * CHUNK_BYTES
+    assert stored_file(user) == content
+
+
+def test_pipe_is_sent_only_once(user: User, tmp_path: Path) -> None:
+    content = secrets.token_bytes(FILE_BYTES)
+    with Relay(user.fleet.admin, CUT_BYTES, lambda: wait_for_chunks(user)) as relay:
+        db = user.connect([relay.url])
+        with piped(tmp_path / "pipe", content) as pipe:
+            assert db.fails("put_file", user.key(), path=pipe).retry
+        assert stored_file(user) is None
+        with piped(tmp_path / "pipe", content) as pipe:
+            assert db("put_file", user.key(), path=pipe, stream=True)["resumed"] == 0
+        assert stored_file(user) == content
+        (unfinished,) = db("files", user.prefix)[0]["unfinished"]
+        assert (unfinished["own"], unfinished["damaged"], unfinished["stored"] > 0) == (True, False, True)
+        assert db("delete_uploads", user.key()) == {"versions": 0, "unfinished": 1, "kept": 0}
+
+
+def test_upload_without_a_response_is_maybe_written(user: User, tmp_path: Path) -> None:
+    content = random_file(tmp_path / "source", 100)
+    with Relay(user.fleet.admin, FILE_BYTES) as relay:
+        relay.lost_response = b'"resumed"'
+        error = user.connect([relay.url], retry_ms=0).fails("put_file", user.key(), path=str(tmp_path / "source"))
+    assert (error.kind, error.retry, stored_file(user)) == ("maybe_written", True, content)
+
+
+def test_source_that_changes_during_the_upload_is_not_stored(user: User, tmp_path: Path) -> None:
+    def overwrite() -> None:
+        with source.open("r+b") as file:
+            file.write(b"changed")
+
+    source = tmp_path / "source"
+    # More than the sockets buffer, so the client is still reading.
+    source.write_bytes(bytes(4 * FILE_BYTES))
+    os.utime(source, (0, 0))
+    with Relay(user.fleet.admin, CHUNK_BYTES // 8, overwrite) as relay:
+        relay.then = "forward"
+        error = user.connect([relay.url]).fails("put_file", user.key(), path=str(source))
+    assert (error.outcome, error.retry, "changed" in error.message) == ("not_written", False, True)
+    assert stored_file(user) is None
+
+
+def test_download_returns_one_whole_version_or_keeps_the_old_file(user: User, tmp_path: Path) -> None:
+    def put(content: bytes) -> None:
+        assert user.fleet.admin.request("PUT", "files", params={"key": user.key()}, data=content).ok
+
+    content, copy = secrets.token_bytes(FILE_BYTES), tmp_path / "copy"
+    put(content)
+    with Relay(user.fleet.admin, CUT_BYTES) as relay:
+        user.connect([relay.url])("get_file", user.key(), path=str(copy))
+        assert (relay.has_triggered, copy.read_bytes()) == (True, content)
+        assert relay.forwarded < FILE_BYTES + CHUNK_BYTES
+
+    copy.write_bytes(b"old")
+    with Relay(user.fleet.admin, CUT_BYTES) as relay:
+        relay.then = "corrupt"
+        assert "SHA-256" in user.connect([relay.url]).fails("get_file", user.key(), path=str(copy)).message
+    with Relay(user.fleet.admin, CUT_BYTES, lambda: put(b"replaced")) as relay:
+        error = user.connect([relay.url]).fails("get_file", user.key(), path=str(copy))
+        assert (error.code, error.outcome, error.retry) == (None, "not_written", True)
+    assert (list(tmp_path.iterdir()), copy.read_bytes()) == ([copy], b"old")
 
 
 # Security

@@ -38,6 +38,10 @@ A request has an `op`, and `on` names the object to call. A result with a `handl
 | | subscribe: ticket merge leave_group set_aside timeout_ms; subscribers; make_read_only, remove_subscriber: peer | The subscription |
 | | trash: key exact; empty_trash | [{key, value, loss, remover_name}]; the number of values |
 | | undo, undo_prefix: key since_ms within_ms overwrite | {restored, unchanged, skipped, …} |
+| | put_file: key path stream durability | {id, length, sha256, resumed, dot}; with `stream`, the library gets the open file |
+| | get_file: key path stream version | {id, length, sha256, modified_ms} |
+| | files: key | [{key, versions, unfinished}] |
+| | delete_file: key; delete_uploads: key force | {versions, unfinished, kept} |
 | watch | next | {kind, key, value, dot, expires_ms, cursor}, or null at the end |
 | | next_count | [key, number of siblings] of the next event |
 | map | snapshot | [{key, value}] |

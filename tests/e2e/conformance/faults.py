@@ -1,4 +1,4 @@
-"""A fleet that cases share and inject faults into, a proxy that loses responses, and mock members."""
+"""A fleet that cases share and inject faults into, proxies that lose responses or connections, and mock members."""
 
 import json
 import os
@@ -10,6 +10,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from socketserver import BaseRequestHandler, ThreadingTCPServer
 from typing import Literal
 from urllib.parse import parse_qs, urlsplit
 
@@ -215,6 +216,52 @@ class ProxyHandler(BaseHTTPRequestHandler):
         for start in range(0, len(body), step):
             self.server.closed.wait(self.server.download_time / 50)
             self.wfile.write(body[start : start + step])
+
+
+class Relay(ThreadingTCPServer):
+    """Forwards bytes to a node. After `limit` bytes in one direction of a connection, it runs `at_limit` once."""
+
+    daemon_threads = True
+
+    def __init__(self, node: Node, limit: int, at_limit: Callable[[], object] = lambda: None) -> None:
+        super().__init__(("127.0.0.1", 0), RelayHandler)
+        self.url = f"http://127.0.0.1:{self.server_address[1]}"
+        self.node = node
+        self.limit = limit
+        self.at_limit = at_limit
+        self.then: Literal["forward", "disconnect", "corrupt"] = "disconnect"
+        self.lost_response: bytes | None = None
+        """A response that contains this word ends its connection instead."""
+        self.has_triggered = False
+        self.forwarded = 0
+        threading.Thread(target=self.serve_forever, args=[0.02], daemon=True).start()
+
+    def server_close(self) -> None:
+        self.shutdown()
+        super().server_close()
+
+
+class RelayHandler(BaseRequestHandler):
+    server: Relay
+
+    def handle(self) -> None:
+        relay = self.server
+        address = urlsplit(relay.node.url)
+        with socket.create_connection((address.hostname, address.port), TIMEOUT) as node, suppress(ConnectionError):
+            counts = {node: 0, self.request: 0}
+            while data := (sender := select.select(list(counts), [], [])[0][0]).recv(65536):
+                if sender is node and relay.lost_response and relay.lost_response in data:
+                    return
+                counts[sender] += len(data)
+                if counts[sender] > relay.limit and not relay.has_triggered:
+                    relay.has_triggered = True
+                    relay.at_limit()
+                    if relay.then == "disconnect":
+                        return
+                    if relay.then == "corrupt":
+                        data = data[:-1] + bytes([data[-1] ^ 1])
+                relay.forwarded += len(data)
+                (self.request if sender is node else node).sendall(data)
 
 
 class Member(ThreadingHTTPServer):

@@ -12,7 +12,7 @@ import sys
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from datetime import UTC, datetime
 from typing import Any
 
@@ -115,6 +115,11 @@ async def count_siblings(db: Any, key: str) -> list[int]:
     return [entry.siblings for entry in found if entry.key == key]
 
 
+def transfer_end(given: dict[str, Any], mode: str) -> AbstractContextManager[Any]:
+    path = given.pop("path")
+    return open(path, mode) if given.pop("stream", False) else nullcontext(path)
+
+
 async def execute(op: str, on: Any, given: dict[str, Any]) -> Any:
     match op:
         case "connect":
@@ -165,6 +170,13 @@ async def execute(op: str, on: Any, given: dict[str, Any]) -> Any:
         case "undo" | "undo_prefix":
             since = datetime.fromtimestamp(given.pop("since"), UTC) if "since" in given else given.pop("within", None)
             return await done(getattr(on, op)(given.pop("key"), since=since, **given))
+        case "put_file" | "get_file":
+            with transfer_end(given, "rb" if op == "put_file" else "wb") as end:
+                return await done(getattr(on, op)(given.pop("key"), end, **given))
+        case "files":
+            return await collect(on.files(given["key"]))
+        case "delete_file" | "delete_uploads":
+            return await done(getattr(on, op)(**given))
         case "empty_trash":
             return await done(on.empty_trash())
         case "delete_prefix":

@@ -283,6 +283,42 @@ async fn undo(db: &Db, request: Request<'_>) -> Result {
     Ok(json!(call!(db, undo_prefix(&prefix, &options))?))
 }
 
+async fn on_file(db: &Db, request: Request<'_>) -> Result {
+    let key = request.key()?;
+    let path = request.text("path");
+    let read = request.read();
+    let write = request.write();
+    Ok(match (request.text("op"), db) {
+        // The async client takes only paths, and reads only the latest version.
+        ("put_file", Blocking(db)) if request.flag("stream") => {
+            let file = std::fs::File::open(path).unwrap();
+            json!(db.put_file_from(&key, file, &write)?)
+        }
+        ("get_file", Blocking(db)) if request.0["version"].is_string() => {
+            let reader = db.open_file(&key, request.get("version"), &read)?;
+            json!(reader.save(path)?)
+        }
+        ("put_file", _) => json!(call!(db, put_file(&key, path, &write))?),
+        ("get_file", _) => json!(call!(db, get_file(&key, path, &read))?),
+        ("delete_file", _) => json!(call!(db, delete_file(&key, &write))?),
+        ("delete_uploads", _) => {
+            let force = request.flag("force");
+            json!(call!(db, delete_uploads(&key, force, &write))?)
+        }
+        (op, _) => panic!("unknown op {op}"),
+    })
+}
+
+async fn files(db: &Db, request: Request<'_>) -> Result {
+    let prefix = Prefix::parse(request.text("key")).unwrap();
+    let read = request.read();
+    let found = match db {
+        Blocking(db) => db.files(&prefix, &read).collect::<Result<Vec<_>>>()?,
+        Async(db) => db.files(&prefix, &read).await?,
+    };
+    Ok(json!(found))
+}
+
 async fn get_many(db: &Db, request: Request<'_>) -> Result {
     let keys: Vec<&str> = request.get("keys").unwrap();
     let keys: Vec<_> = keys.iter().map(|key| Key::parse(key).unwrap()).collect();
@@ -585,6 +621,10 @@ impl Driver {
             "churn" => return churn(db, request).await,
             "trash" => return trash(db, request).await,
             "undo" | "undo_prefix" => return undo(db, request).await,
+            "put_file" | "get_file" | "delete_file" | "delete_uploads" => {
+                return on_file(db, request).await;
+            }
+            "files" => return files(db, request).await,
             "empty_trash" => return Ok(call!(db, empty_trash())?.erased.into()),
             "delete_prefix" => {
                 let prefix = Prefix::parse(path).unwrap();

@@ -24,6 +24,9 @@ type request struct {
 	Op, Key                               string
 	On                                    int
 	Value                                 []byte
+	Path                                  string
+	Stream                                bool
+	Version                               *string
 	Ticket, Peer                          string
 	Merge, Force, Overwrite, Owned        bool
 	Ops, Unawaited                        []request
@@ -98,6 +101,22 @@ func entry(e kvdb.Entry) object {
 	return result
 }
 
+func fileVersion(v kvdb.FileVersion) object {
+	return object{"id": v.ID, "length": v.Length, "sha256": v.SHA256, "modified_ms": v.Modified.UnixMilli()}
+}
+
+func fileInfo(file kvdb.FileInfo) object {
+	versions := []object{}
+	for _, version := range file.Versions {
+		versions = append(versions, fileVersion(version))
+	}
+	unfinished := []object{}
+	for _, u := range file.Unfinished {
+		unfinished = append(unfinished, object{"id": u.ID, "stored": u.Stored, "modified_ms": u.Modified.UnixMilli(), "own": u.Own, "damaged": u.Damaged})
+	}
+	return object{"key": file.Key, "versions": versions, "unfinished": unfinished}
+}
+
 func written(result kvdb.Result, err error) (any, error) {
 	return object{"dot": orNull(result.Dot), "confirmed": result.Confirmed}, err
 }
@@ -142,6 +161,7 @@ func (r request) options() (options []kvdb.Option) {
 	flag(r.Paged, kvdb.Paged())
 	flag(r.Limit > 0, kvdb.Limit(r.Limit))
 	text(r.At, kvdb.At)
+	text(r.Version, kvdb.Version)
 	text(r.After, kvdb.After)
 	if r.Op == "scan" {
 		text(r.Start, kvdb.Start)
@@ -381,6 +401,35 @@ func (r request) onClient(db *kvdb.Client) (any, error) {
 		return db.Undo(ctx, r.Key, r.options()...)
 	case "undo_prefix":
 		return db.UndoPrefix(ctx, r.Key, r.options()...)
+	case "put_file":
+		if !r.Stream {
+			return db.PutFile(ctx, r.Key, r.Path, r.options()...)
+		}
+		file := must(os.Open(r.Path))
+		defer file.Close()
+		return db.PutFileFrom(ctx, r.Key, file, r.options()...)
+	case "get_file":
+		if !r.Stream {
+			version, err := db.GetFile(ctx, r.Key, r.Path, r.options()...)
+			return fileVersion(version), err
+		}
+		file := must(os.Create(r.Path))
+		defer file.Close()
+		version, err := db.GetFileTo(ctx, r.Key, file, r.options()...)
+		return fileVersion(version), err
+	case "files":
+		files := []object{}
+		for file, err := range db.Files(ctx, r.Key) {
+			if err != nil {
+				return nil, err
+			}
+			files = append(files, fileInfo(file))
+		}
+		return files, nil
+	case "delete_file":
+		return db.DeleteFile(ctx, r.Key, r.options()...)
+	case "delete_uploads":
+		return db.DeleteUploads(ctx, r.Key, r.options()...)
 	case "empty_trash":
 		return db.EmptyTrash(ctx)
 	case "delete_prefix":
