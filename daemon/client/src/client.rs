@@ -341,6 +341,7 @@ impl Client {
             path,
             kind: "application/octet-stream",
             header: None,
+            process: None,
             body: &[],
         };
         let body = SendBody::from_reader(body);
@@ -437,7 +438,10 @@ impl Client {
         if let Some(process) = call.process {
             request = request.header(PROCESS, process.clone());
         }
-        if let Some(delay) = self.max_delay.filter(|_| !reads) {
+        // The bound would end an upload that is still being sent.
+        let is_upload =
+            || call.method == Method::PUT && crate::url::route(call.path) == Some("files");
+        if let Some(delay) = self.max_delay.filter(|_| !reads && !is_upload()) {
             let health = self.get_once(at, timing, "/healthz")?;
             request = request.header(NOT_AFTER, not_after(health.headers(), delay)?);
             read_body(health, true)?;

@@ -140,7 +140,7 @@ impl FileReader {
         let range = ExtraHeader::new("range", format!("bytes={position}-"));
         let response = self
             .client
-            .send_with(Method::GET, &self.url, "", Some(&range), &[]);
+            .send_with(Method::GET, &self.url, "", Some(&range), None, &[]);
         let response = response.map_err(|error| broken(&error))?;
         if response.status() != StatusCode::PARTIAL_CONTENT {
             return Err(broken(cause));
