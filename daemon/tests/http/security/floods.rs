@@ -51,7 +51,7 @@ GET list-page?limit=1000 | | 200
 GET conflicts | | 200
 GET watch?prefix=/a&from=list | | 200
 GET watch?prefix=/a | | watches
-POST /v1/watch?databases=d&prefix=/a | | bytes
+POST /v1/watch?databases=d&prefix=/a | | watch_bytes
 GET history?key=/a/s&limit=10000 | | 200
 GET heads | | 200
 GET partitions | | 200
@@ -77,6 +77,15 @@ POST counters?key=/n | {"add":1} | 200
 POST batch | <batch> | 200
 POST batch | <seen> | 400
 POST write-many | <writes> | 200
+POST uploads/{key}?length=1 | | 200
+POST uploads?key=/f&length=1 | | 200
+PUT files/{key} | x | 200
+PUT files?key=/f | <value> | 200
+GET files/{key} | | 200
+GET files?key=/a/0 | | 200
+GET list-files | | 200
+DELETE files/{key} | | 200
+DELETE files?key=/f | | 200
 GET /v1/fleet/members | | 200
 GET /v1/fleet/placement?limit=1000 | | 200
 GET /v1/fleet/placement/{db} | | 200
