@@ -443,6 +443,33 @@ async fn no_backup_with_a_corrupt_table_is_sound() {
     assert_backups_find_a_flipped_bit("sst").await;
 }
 
+/// The running node never reads these bytes again, but a restored one does.
+#[tokio::test(flavor = "multi_thread")]
+async fn no_backup_with_a_corrupt_footer_or_manifest_is_sound() {
+    for (part_of_name, from_end) in [(".sst", 12), ("MANIFEST-", 1)] {
+        let [dir, backup] = temp_dirs();
+        let (node, database) = open_demo(buffered(dir.path())).await;
+        put(&database, "/k", "v").await;
+        node.close().await.unwrap();
+        let (node, _database) = open_demo(buffered(dir.path())).await;
+        for entry in std::fs::read_dir(dir.path().join("store")).unwrap() {
+            let path = entry.unwrap().path();
+            if path.to_str().unwrap().contains(part_of_name) {
+                let bytes = std::fs::read(&path).unwrap();
+                let at = bytes.len() - from_end;
+                let file = std::fs::File::options().write(true).open(path).unwrap();
+                std::os::unix::fs::FileExt::write_all_at(&file, &[bytes[at] ^ 1], at as u64)
+                    .unwrap();
+            }
+        }
+        back_up(&node, backup.path(), 1).await;
+        let damages = verify(backup.path(), &mut |_| {}).unwrap().damages;
+        assert!(damages[0].starts_with("backup 1 contains"), "{damages:?}");
+        assert!(damages[1].contains(part_of_name), "{damages:?}");
+        node.close().await.unwrap();
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn backup_replaces_a_blob_file_that_is_corrupt_only_in_a_dropped_database() {
     let [dir, backup] = temp_dirs();

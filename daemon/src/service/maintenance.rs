@@ -48,7 +48,7 @@ async fn backup_warning(to: PathBuf, number: u64) -> Option<BackupEvent> {
     let is_corrupt = blocking(move || Ok(is_backup_corrupt(&to, number)?)).await;
     is_corrupt.ok()?.then(|| BackupEvent::Warning {
         warning: format!(
-            "backup {number} contains corrupt data, so all older backups were kept; repair the databases that `kvdb status` reports as corrupt, and take another backup"
+            "backup {number} contains corrupt data, so all older backups were kept; repair the databases that `kvdb status` reports as corrupt and take another backup, or replace this node if it reports none"
         ),
     })
 }

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use kvdb_proto::format::layout::Family;
+use kvdb_proto::format::wal::Flushed;
 use kvdb_proto::internal::checksums::{self, FileFault};
 
 use super::StoreError;
@@ -30,11 +31,17 @@ pub(super) fn on_disk(directory: &Path, extension: &str) -> io::Result<BTreeMap<
     Ok(files)
 }
 
-/// Checks the bytes at `path` against their checksums, if `name` is that of a table or blob file. Blocks the thread.
+/// Checks the bytes at `path` against their checksums, if `name` is that of a table, blob or manifest file. Blocks the thread.
 pub(crate) fn check_file(name: &str, path: &Path) -> Result<(), FileFault> {
     let unreadable = |error: io::Error| FileFault::Unreadable(error.to_string());
     let file = fs::File::open(path).map_err(unreadable)?;
     let len = file.metadata().map_err(unreadable)?.len();
+    if name.starts_with("MANIFEST-") {
+        let intact = Flushed::read(&file).map_err(unreadable)?.manifest_bytes;
+        return (intact == len)
+            .then_some(())
+            .ok_or(FileFault::Corrupt(intact));
+    }
     let read_at = |offset, into: &mut [u8]| file.read_exact_at(into, offset).map_err(unreadable);
     checksums::check(name, len, &read_at)
 }

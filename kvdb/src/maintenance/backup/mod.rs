@@ -6,7 +6,7 @@
 //! The manifest is written last. Unchanged files are recognized by store id, name, length and a hash of the last 64 KiB, since an
 //! older disk image reuses names. RocksDB's backup engine is not used: its C API reports no progress and verifies only lengths.
 //!
-//! A backup is sound only if each of its table and blob files has passed the store's own checksums. A file is checked when it is copied,
+//! A backup is sound only if each of its table, blob and manifest files has passed the store's own checksums. A file is checked when it is copied,
 //! and that result carries over only from a sound backup. A backup with a file that fails is still taken, but it contains
 //! `CORRUPTION_FILE`, like the backup of a copy that is known to be corrupt.
 
@@ -376,16 +376,13 @@ fn copy_files(
     for (shard, view, files) in &views {
         let files = files.iter().map(|file| copying.file(&view.path, file));
         let mut files = files.collect::<Result<Vec<_>, _>>()?;
-        let mut suspects = std::mem::take(&mut copying.suspects);
+        let suspects = std::mem::take(&mut copying.suspects);
         if let Some(Suspect { name, fault }) = suspects.first() {
             let cause = format!("{name}: {fault}");
             let findings = shard.read(|store| store.find_corrupt_copies(&cause));
             let findings = findings.map_err(store_failed)?;
-            // That scan has checked the files whose layout is unknown.
-            suspects.retain(|suspect| suspect.fault != FileFault::UnknownLayout);
-            if !findings.is_empty() || !suspects.is_empty() {
-                mark_corrupt(&findings, target, &mut files)?;
-            }
+            // Even without findings: the store does not read the header or footer of an open file again.
+            mark_corrupt(&findings, target, &mut files)?;
             if findings.is_empty() && suspects.iter().any(Suspect::is_blob_file) {
                 with_corrupt_garbage.push(Arc::clone(shard));
             }

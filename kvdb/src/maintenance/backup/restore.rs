@@ -210,7 +210,7 @@ pub fn clear_restored(home: &Path) -> Result<(), BackupError> {
     }
 }
 
-/// Verifies every file referenced by the backups in a directory: its hash, and the store's own checksums in a table or blob file. Blocks
+/// Verifies every file referenced by the backups in a directory: its hash, and the store's own checksums in a table, blob or manifest file. Blocks
 /// the thread while reading them.
 ///
 /// # Errors
@@ -275,8 +275,7 @@ impl NeededFile {
             Ok(found) if found == (hash, self.len) => {
                 match check_file(&self.name, &object).err()? {
                     FileFault::Unreadable(error) => format!("cannot be read: {error}"),
-                    FileFault::UnknownLayout => return Some(self.unchecked()),
-                    fault @ FileFault::Corrupt(_) => return Some(self.copied_corrupt(&fault)),
+                    fault => return Some(self.copied_corrupt(&fault)),
                 }
             }
             Ok(_) => "is corrupt".to_owned(),
@@ -292,13 +291,6 @@ impl NeededFile {
     fn describe(&self) -> String {
         let numbers: Vec<_> = self.backups.iter().map(u64::to_string).collect();
         format!("the file {} of backup {}", self.name, numbers.join(", "))
-    }
-
-    fn unchecked(&self) -> String {
-        format!(
-            "{} cannot be checked, because its layout is unknown; verify it with the release that took the backup",
-            self.describe()
-        )
     }
 
     fn copied_corrupt(&self, fault: &FileFault) -> String {
