@@ -3,7 +3,7 @@
 use crdt::DatabaseId;
 use hoarder_proto::DatabaseSettings;
 
-use super::harness::{Harness, SECOND, TIMEOUT, Write, name, seeds};
+use super::harness::{Harness, SECOND, TIMEOUT, Write, key, name, put, seeds};
 use super::recovery::{install_standalone, restore, restore_now};
 use crate::observe::NodeId;
 
@@ -64,7 +64,9 @@ fn database_grows_promptly_and_then_survives_its_founder() {
         join(&mut fleet, 2);
         until_grown(&mut fleet, 3);
         fleet.crash(0);
-        assert_eq!(copies_of_write(&mut fleet, 1), 2);
+        // The first attempt may be delegated to the founder, so the member must retry.
+        let write = fleet.submit_op(1, db(), 1_000, put(key(1_000), "1000"));
+        assert_eq!(fleet.await_done(write, 2).holders.len(), 2);
         fleet.assert_ready_holders_have(db(), &fleet.confirmed());
     }
 }

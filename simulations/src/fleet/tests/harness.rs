@@ -493,6 +493,21 @@ impl Harness {
         self.submit_with(node, db, (id, call), Duration::from_secs(10), None)
     }
 
+    /// Submits one op without a condition.
+    pub(super) fn submit_op(
+        &mut self,
+        node: NodeId,
+        db: DatabaseId,
+        id: u64,
+        op: LocalOp,
+    ) -> Token {
+        let write = Submitted::Write {
+            ops: vec![op],
+            conditional: false,
+        };
+        self.submit_call(node, db, id, write)
+    }
+
     /// As [`Self::submit_call`], with a timeout, and the age of the first attempt if the client is retrying.
     pub(super) fn submit_with(
         &mut self,

@@ -1,12 +1,14 @@
 //! Calls while members report problems with their storage.
 
+use std::time::Duration;
+
 use crdt::{Change, DatabaseId, LocalOp};
 use hoarder_proto::Input;
 use hoarder_proto::controller::RegistryError;
 use hoarder_proto::wire::{Code, Operation, Refusal, encode_ops};
 use kvdb_proto::health::internal::{Impact, Impairment};
 
-use super::harness::{Harness, Read, SECOND, TIMEOUT, Write, key, name, put};
+use super::harness::{Harness, Read, SECOND, Submitted, TIMEOUT, Write, key, name, put};
 use crate::observe::NodeId;
 
 /// Four members, and a database with three holders and a quorum of two.
@@ -209,31 +211,29 @@ fn corrupt_copy_serves_only_while_no_holder_is_sound() {
 fn retry_learns_its_outcome_while_every_disk_is_full() {
     for conditional in [false, true] {
         let (mut fleet, db) = fleet();
-        let attempt = |fleet: &mut Harness, node| {
-            let write = Write {
-                request: Some(1_000),
-                conditional,
-                ..Write::default()
-            };
-            let call = fleet.write(node, db, write);
+        let attempt = |fleet: &mut Harness, node, age| {
+            let ops = vec![put(key(1_000), "1000")];
+            let write = (1_000, Submitted::Write { ops, conditional });
+            let call = fleet.submit_with(node, db, write, Duration::from_secs(3), age);
             let (code, answer) = fleet.await_reply(call, 5);
             (code, answer.dot)
         };
-        let (_, dot) = attempt(&mut fleet, 0);
+        let age = Some(Duration::ZERO);
+        let (_, dot) = attempt(&mut fleet, 0, None);
         let holders: [_; 3] = fleet.holders(db);
         impair(&mut fleet, &holders, Impact::Full, db);
         for node in 0..4 {
-            assert_eq!(attempt(&mut fleet, node), (Code::Done, dot));
+            assert_eq!(attempt(&mut fleet, node, age), (Code::Done, dot));
         }
-        // Agreement is impossible now, but the request must not be reported as unwritten.
+        // Agreement is impossible now. A conditional write finds its record, whereas a put fails at its fence, before that.
         impair(&mut fleet, &holders[..2], Impact::Behind, db);
         let expected = if conditional {
             Code::Broken
         } else {
-            Code::Done
+            Code::NotReady
         };
         for node in 0..4 {
-            assert_eq!(attempt(&mut fleet, node).0, expected, "at {node}");
+            assert_eq!(attempt(&mut fleet, node, age).0, expected, "at {node}");
         }
     }
 }

@@ -130,14 +130,7 @@ fn delegated_write_is_committed_once_when_its_holder_freezes() {
     for frozen in [1, 2] {
         let (mut fleet, db) = Harness::across_a_wan(3);
         fleet.pause(frozen, 4 * SECOND);
-        let write = fleet.write(
-            0,
-            db,
-            Write {
-                request: Some(7),
-                ..Write::default()
-            },
-        );
+        let write = fleet.submit_op(0, db, 7, put(key(7), "7"));
         let dot = fleet.await_done(write, 3).dot.unwrap();
         let blocks = fleet.blocks(0, db);
         fleet.run(10 * SECOND);
@@ -161,7 +154,7 @@ fn late_commit_of_a_delegated_write_stays_hidden() {
             (1, put(key(0), "v")),
             (2, LocalOp::new(key(0), Change::Tombstone)),
         ] {
-            let write = fleet.send(0, db, request, op);
+            let write = fleet.submit_op(0, db, request, op);
             fleet.await_done(write, 5);
         }
         late_copies += usize::from(fleet.faults().stop_at_commit.take().is_none());

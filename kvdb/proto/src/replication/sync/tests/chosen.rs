@@ -159,7 +159,8 @@ fn replica_that_catches_up_from_the_history_receives_each_value_once() {
     link.world.connect(MEMBER, REPLICA);
     let bytes = link.sync();
     assert!(link.references() >= 40);
-    assert!(bytes < 40 * 12_000, "{bytes} bytes");
+    // Each write has a term of its own here, which costs about 3 kB.
+    assert!(bytes < 40 * 15_000, "{bytes} bytes");
 }
 
 #[test]
