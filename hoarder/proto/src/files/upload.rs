@@ -289,7 +289,7 @@ impl<'a, S: FileStore> Upload<'a, S> {
             // A removal begins with the lowest chunk that it has listed, which is one of these.
             let first = head.chunks().take(CHUNKS_IN_FLIGHT);
             let first = first.map(|name| check(self.file.chunk(self.id, name)).if_expiry(None));
-            let mut ops = Vec::from_iter(first);
+            let mut ops: Vec<_> = first.collect();
             ops.push(Op::put(key, value).if_absent());
             replace(self.store, now, ops, &replaced).await?
         };

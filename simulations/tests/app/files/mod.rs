@@ -93,7 +93,7 @@ fn assert_caught(shortcut: Shortcut, reason: &str) {
     let simulation = Simulation::peers(PEERS).faults(&[]).seeds(100);
     let result =
         simulation.try_run(async |cluster| scenario(cluster, Some(shortcut)).await.map(drop));
-    let failure = result.expect_err("no seed catches the shortcut");
+    let failure = result.unwrap_err();
     assert!(failure.message().contains(reason), "{failure}");
     println!("{failure}");
 }
