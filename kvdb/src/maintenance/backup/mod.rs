@@ -203,6 +203,7 @@ fn is_marked_corrupt(shard: &StoredShard) -> bool {
 ///
 /// # Errors
 /// The backup cannot be read.
+#[doc(hidden, alias = "internal")]
 pub fn is_backup_corrupt(backup: &Path, number: u64) -> Result<bool, BackupError> {
     let (_, manifest) = restore::choose(&Target::read(backup)?, Some(number))?;
     Ok(has_corrupt_copy(&manifest))
