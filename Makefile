@@ -7,7 +7,7 @@ DIST := cargo build --profile dist --locked
 SIM := $(TARGET)/release/simulations
 # Rows of `make bench`, separated by commas; empty for all.
 ROWS ?=
-# A kvdb binary for `make dist`, `make test-dist`, `make bench-peers`, `make bench-iroh`, `make bench-groups`, `make bench-redis` and the x86-64 members of `make test-aarch64`; empty to build one.
+# A kvdb binary for `make dist`, `make test-dist`, `make bench-peers`, `make bench-iroh`, `make bench-groups`, `make bench-files`, `make bench-redis` and the x86-64 members of `make test-aarch64`; empty to build one.
 BINARY ?=
 # The CPU of `make dist`: aarch64 to cross-compile; empty for this machine's. Other tools set ARCH in the environment, so that is ignored.
 ARCH :=
@@ -21,7 +21,7 @@ RELEASES ?=
 PEERS := --manifest-path tests/peers/Cargo.toml
 IROH := --manifest-path tests/peers/iroh/Cargo.toml
 PEERS_TARGET := $(TARGET)/peers
-# Flags of `make t`, `make history`, `make cost`, `make bench-peers`, `make bench-iroh`, `make bench-groups` and `make bench-redis`.
+# Flags of `make t`, `make history`, `make cost`, `make bench-peers`, `make bench-iroh`, `make bench-groups`, `make bench-files` and `make bench-redis`.
 ARGS ?=
 
 # The package of `make t`, and a part of the tests' names; empty for all of its quick tests.
@@ -293,6 +293,13 @@ bench-groups: ## measure joins and writes in groups of 4 and 40 peers (needs Lin
 	$(if $(BINARY),,$(DIST) --bin kvdb)
 	KVDB_TEST_BINARY="$(or $(BINARY),$(TARGET)/dist/kvdb)" unshare --net \
 	  sh -c 'ip link set lo up && tests/e2e/.venv/bin/python tests/e2e/bench_groups.py $(ARGS)'
+
+bench-files: ## compare the replication of files with Syncthing (needs Linux and root; see ARGS=--help)
+	scripts/setup.sh --ci
+	scripts/setup.sh --syncthing
+	$(if $(BINARY),,$(DIST) --bin kvdb)
+	KVDB_TEST_BINARY="$(or $(BINARY),$(TARGET)/dist/kvdb)" unshare --net \
+	  sh -c 'ip link set lo up && tests/e2e/.venv/bin/python tests/e2e/bench_files.py $(ARGS)'
 
 bench-redis: ## compare a fleet with Redis under redis-benchmark (needs Linux and root; see ARGS=--help)
 	scripts/setup.sh --ci

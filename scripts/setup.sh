@@ -4,6 +4,7 @@
 # With --ci, also installs the linters and the tools for fault tests.
 # With --ci or --peers, also installs protoc, which etcd's client in tests/peers needs.
 # With --aarch64, also installs the cross compiler, the emulator and the other tools of `make test-aarch64`.
+# With --syncthing, also installs Syncthing and GNU time for `make bench-files`.
 # With --pgo, also installs llvm-profdata for `make dist`, if Rust comes from rustup.
 set -euo pipefail
 
@@ -78,6 +79,11 @@ if [ "${1:-}" = --aarch64 ]; then
   python3 -c 'import ensurepip' 2>/dev/null || packages+=(python3-venv)
   has ip || packages+=(iproute2)
   has jq || packages+=(jq)
+fi
+if [ "${1:-}" = --syncthing ]; then
+  # The package starts no service.
+  has syncthing || packages+=(syncthing)
+  [ -x /usr/bin/time ] || packages+=(time)
 fi
 has curl || packages+=(curl)
 has_libclang || packages+=(libclang-dev)
