@@ -95,6 +95,7 @@ impl RocksStore {
     /// writes, this threshold at most doubles the bytes written.
     pub(crate) fn limit_blob_garbage(&self) -> Result<(), StoreError> {
         let _one = self.0.reclaiming.lock();
+        self.apply_large_deletes()?;
         let (live, _) = self.blob_bytes()?;
         self.collect_blobs_above(live.max(DROP_PIECE_BYTES as u64))
     }

@@ -49,6 +49,9 @@ pub(super) enum Rewrite {
 /// Tables are rewritten to remove tombstones once at least one in this many records is a tombstone.
 const TOMBSTONE_SHARE: u64 = 100;
 
+/// Tables are cheap to rewrite if the blobs that they refer to are this many times as large.
+const LARGE_BLOB_RATIO: u64 = 100;
+
 /// The number of small files that triggers a merge.
 pub(super) const SMALL_FILES: usize = 16;
 /// The most that a merge of adjacent tables rewrites, which bounds the delay of a start.
@@ -167,6 +170,37 @@ impl RocksStore {
             Rewrite::Tables | Rewrite::EveryTable => self.with_blob_cutoff(0.0, compact)?,
         }
         Ok(())
+    }
+
+    /// Applies the tombstones of very large values, such as a file's chunks, so that their blobs count as garbage. Such tombstones are too
+    /// few and too small to trigger a flush or a compaction. The caller holds the `reclaiming` lock.
+    pub(super) fn apply_large_deletes(&self) -> Result<(), StoreError> {
+        let inner = &self.0.inner;
+        let mut tombstones =
+            inner.property(Family::Values, "rocksdb.num-deletes-active-mem-table")?;
+        let mut records = 0;
+        let mut table_bytes = 0;
+        for table in inner.rocks().live_files()? {
+            if table.column_family_name == Family::Values.name() {
+                tombstones += table.num_deletions;
+                records += table.num_entries;
+                table_bytes += table.size as u64;
+            }
+        }
+        let (live, _) = self.blob_bytes()?;
+        let is_worthwhile =
+            tombstones * TOMBSTONE_SHARE > records && live > table_bytes * LARGE_BLOB_RATIO;
+        // Below the reserve, `reclaim_deleted` does this, and first checks that the flush fits.
+        let space = self.space()?;
+        if !is_worthwhile
+            || space.free < space.reserve
+            || self.has_corruption()
+            || self.is_stopping()
+        {
+            return Ok(());
+        }
+        self.0.flush()?;
+        self.rewrite(Family::Values, key_range(0..u32::MAX), Rewrite::Tables)
     }
 
     /// Frees the space of deleted data in all databases. Costs little if there is none. Blocks the thread.

@@ -93,6 +93,18 @@ fn blobs_dropped_during_another_listing_are_freed_after_it() {
 }
 
 #[test]
+fn deleted_large_values_free_their_blobs_without_further_writes() {
+    let mut fixture = large(false);
+    for n in 0..30 {
+        fixture.delete(&format!("/{n}"));
+    }
+    fixture.truncate(u64::MAX);
+    assert!(blob_bytes(&fixture.store) > 3_000_000);
+    fixture.store.limit_blob_garbage().unwrap();
+    assert_freed(&fixture.store);
+}
+
+#[test]
 fn joined_snapshot_frees_its_chunks() {
     let mut fixture = Fixture::new();
     let store = fixture.store.clone();
