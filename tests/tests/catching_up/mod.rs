@@ -5,6 +5,7 @@
 //! for the full sizes.
 
 mod disk;
+mod files;
 mod lan;
 mod readings;
 mod slow_links;

@@ -6,6 +6,9 @@
 //! - it asks one peer for each author's new blocks (`sources`), and fetches the rest from one peer at a time (`pulls`);
 //! - it acknowledges a block at once to its author and its sender, and to the others once a minute or on request (`acks`).
 //!
+//! A node with at least two peers is also selective while large blocks arrive. Its acknowledgement of such a block comes too late to keep
+//! the other peers from relaying it.
+//!
 //! All of this happens within sync sessions, so it reveals nothing to a node that may not read the database.
 
 mod origins;
@@ -32,6 +35,10 @@ use sources::{Sources, tag};
 /// A node with more peers than this is selective. With this many, prompt acknowledgements to all peers cost as much as the periodic reports
 /// in a group of forty.
 const FEW_PEERS: usize = 4;
+/// A block of at least this size makes its receiver selective. A file's chunk has twice as much.
+const LARGE_BLOCK_BYTES: usize = 256 << 10;
+/// How long a large block has that effect.
+const LARGE_BLOCK_MEMORY: Moment = Moment::from_secs(10);
 
 /// The state of a database that has sessions with standalone peers.
 #[derive(Debug, Default)]
@@ -41,6 +48,8 @@ struct Spread {
     pulls: Pulls,
     /// The blocks for whose acknowledgements a caller waits. They stay here until the engine has reported all of them as merged.
     urgent: VersionVector,
+    /// Set while large blocks arrive: the time at which the latest one stops counting.
+    large_until: Option<Moment>,
 }
 
 /// The state of all databases.
@@ -49,7 +58,7 @@ pub(super) struct Spreads {
     databases: BTreeMap<DatabaseId, Spread>,
     /// The databases whose feeds may have changed.
     changed: BTreeSet<DatabaseId>,
-    /// The earliest time at which a database's pulls are due.
+    /// The earliest time at which a database's pulls are due, or its large blocks stop counting.
     pub(super) due: Option<Moment>,
 }
 
@@ -139,7 +148,7 @@ impl Spreads {
 }
 
 impl SyncMachine {
-    /// Decides whether this node is selective, after a database's sessions or the policy have changed.
+    /// Decides whether this node is selective, after a change of the policy, or of a database's sessions or block sizes.
     pub(super) fn review_spread(&mut self, database: DatabaseId) {
         let mut ids = self.ranked_sessions(&database);
         ids.retain(|id| self.sessions.get(id).is_some_and(|it| it.spreads));
@@ -147,8 +156,13 @@ impl SyncMachine {
             self.spreads.databases.remove(&database);
             return;
         }
-        let is_selective = ids.len() > FEW_PEERS && self.access.is_standalone();
-        self.spreads.databases.entry(database).or_default();
+        let spread = self.spreads.databases.entry(database).or_default();
+        let few = if spread.large_until.is_some() {
+            1
+        } else {
+            FEW_PEERS
+        };
+        let is_selective = ids.len() > few && self.access.is_standalone();
         self.spreads.changed.insert(database);
         self.spreads
             .change_pulls(&database, |it| it.reported(self.now));
@@ -241,6 +255,9 @@ impl SyncMachine {
             .origins
             .receive(block)?;
         self.await_block(author, database, block.dot());
+        if block.bytes().len() >= LARGE_BLOCK_BYTES && self.access.is_standalone() {
+            self.large_block_arrived(database);
+        }
         let id = self.session_id(&from, &database)?;
         let is_selective = self.sessions.get(&id)?.is_selective();
         let sources = &mut self.spreads.databases.get_mut(&database)?.sources;
@@ -253,6 +270,30 @@ impl SyncMachine {
             self.spreads.changed.insert(database);
         }
         Some(())
+    }
+
+    fn large_block_arrived(&mut self, database: DatabaseId) {
+        let Some(spread) = self.spreads.databases.get_mut(&database) else {
+            return;
+        };
+        let until = self.now + LARGE_BLOCK_MEMORY;
+        if spread.large_until.replace(until).is_none() {
+            self.spreads.due = Some(self.spreads.due.map_or(until, |due| due.min(until)));
+            self.review_spread(database);
+        }
+    }
+
+    fn forget_large_blocks(&mut self) {
+        let now = self.now;
+        let mut ended = Vec::new();
+        for (database, spread) in &mut self.spreads.databases {
+            if spread.large_until.take_if(|until| *until <= now).is_some() {
+                ended.push(*database);
+            }
+        }
+        for database in ended {
+            self.review_spread(database);
+        }
     }
 
     /// Asks the selective peers to acknowledge `blocks`, because a caller is waiting. The request is deferred until the engine has merged
@@ -313,6 +354,7 @@ impl SyncMachine {
         if self.spreads.due.is_none_or(|at| self.now < at) {
             return;
         }
+        self.forget_large_blocks();
         let due = self
             .spreads
             .databases
@@ -328,7 +370,8 @@ impl SyncMachine {
             .spreads
             .databases
             .values()
-            .filter_map(|it| it.pulls.due)
+            .flat_map(|spread| [spread.pulls.due, spread.large_until])
+            .flatten()
             .min();
     }
 

@@ -108,6 +108,27 @@ fn node_is_selective_only_while_it_has_more_than_four_peers() {
 }
 
 #[test]
+fn node_with_two_peers_is_selective_while_large_blocks_arrive() {
+    let (mut world, db) = mesh(3);
+    world.put(0, db, "/first", 512 << 10);
+    while world.step() {}
+    assert!(!world.feeds_to(2, &db).contains(&Feed::All));
+
+    // The author's next block is late, but the other peer does not relay it.
+    world.log.clear();
+    world.stall(0, 2);
+    world.put(0, db, "/second", 512 << 10);
+    while world.step() {}
+    world.pass(SECOND / 4);
+    assert_eq!(world.block_senders(2), [0]);
+
+    world.nodes.iter_mut().for_each(|node| node.stalled.clear());
+    world.pass(15 * SECOND);
+    assert_eq!(world.feeds_to(2, &db), vec![Feed::All; 2]);
+    world.assert_equal(&db);
+}
+
+#[test]
 fn peers_of_release_0_5_do_not_count_and_members_are_never_selective() {
     let db = database("d");
     for (old_peers, is_member, is_selective) in
