@@ -14,8 +14,9 @@ pub const WORK_OVERHEAD_BYTES: usize = 256;
 pub const INBOX_WAIT: Duration = Duration::from_secs(10);
 /// Most pieces of work in one turn of the engine.
 pub const MAX_TURN_WORKS: usize = 1_024;
-/// Bytes of local work after which a turn takes no more.
-pub const MAX_TURN_BYTES: usize = 4 << 20;
+/// Bytes of local work after which a turn takes no more. A turn's writes share a block, which the blocks of other databases cannot
+/// overtake on a link. This much takes a second at 8 Mbit/s.
+pub const MAX_TURN_BYTES: usize = 1 << 20;
 /// Received bytes after which a turn takes no more. Bounds the delay for local writes.
 pub const MAX_TURN_RECEIVED_BYTES: usize = 64 << 10;
 /// A turn this slow is assumed to be blocked on the disk.
