@@ -2,6 +2,9 @@
 //! only doubles the work. Once a peer is seen to have another source, relayed blocks wait for
 //! [`RELAY_DELAY`]; if the peer still lacks one then, relaying becomes immediate again.
 //!
+//! Large blocks take longer than that, and their author may be far ahead of the peer. While one member writes them, the others therefore
+//! relay to a member only once it has made no progress for [`LARGE_RELAY_DELAY`]. Standalone peers use `spread` instead.
+//!
 //! A peer without a live feed gets an anti-entropy round instead, if it does not acknowledge a block in time.
 
 use std::collections::VecDeque;
@@ -10,6 +13,11 @@ use crdt::{ReplicaId, VersionVector};
 
 use crate::limits::replication::{RELAY_DELAY, RELAY_MEMORY, SYNC_QUIET, WIDE_ACK_DELAY};
 use crate::replication::Moment;
+
+/// How long a member may acknowledge none of the deferred blocks, while large blocks arrive.
+const LARGE_RELAY_DELAY: Moment = Moment::from_secs(1);
+/// Above this many deferred commits, a member's progress no longer postpones the relay.
+const MAX_POSTPONED: usize = 4_096;
 
 #[derive(Debug, Default)]
 pub(super) struct Relay {
@@ -20,8 +28,10 @@ pub(super) struct Relay {
     next_ack: Moment,
     /// Until this time the peer acknowledges promptly, because it has recently needed a relayed block.
     prompt_until: Moment,
+    /// Until this time, the peer is a member that is expected to get large blocks from their author.
+    pub(super) large_until: Moment,
 
-    /// In log order; bounded by the commits that fit into the delay.
+    /// In log order; bounded by the commits that fit into the delay, and by `MAX_POSTPONED`.
     deferred: VecDeque<Deferred>,
 }
 
@@ -58,11 +68,14 @@ impl Relay {
         is_live: bool,
         now: Moment,
     ) -> bool {
-        if is_live && !self.lazy {
+        let expects_large = is_live && now < self.large_until;
+        if is_live && !self.lazy && !expects_large {
             return false;
         }
         let due = if self.is_wide && self.lazy && now >= self.prompt_until {
             self.next_ack.max(now) + SYNC_QUIET
+        } else if expects_large {
+            now + LARGE_RELAY_DELAY
         } else if is_live {
             now + RELAY_DELAY
         } else {
@@ -88,7 +101,16 @@ impl Relay {
 
     /// As [`Self::take`], but only if a block is overdue.
     pub(super) fn take_overdue(&mut self, theirs: &VersionVector, now: Moment) -> Option<u64> {
+        let before = self.deferred.len();
         self.discard_covered(theirs);
+        let left = self.deferred.len();
+        if left < before
+            && left <= MAX_POSTPONED
+            && now < self.large_until
+            && let Some(first) = self.deferred.front_mut()
+        {
+            first.due = first.due.max(now + LARGE_RELAY_DELAY);
+        }
         self.due().filter(|due| *due <= now)?;
         self.lazy = false;
         self.take(theirs)

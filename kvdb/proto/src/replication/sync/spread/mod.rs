@@ -248,6 +248,10 @@ impl SyncMachine {
     /// Records that a peer has delivered a writer's blocks up to `block`, and updates the choice of source for their author.
     pub(crate) fn block_arrived(&mut self, from: PeerId, block: &Block) -> Option<()> {
         let database = block.database();
+        let is_large = block.bytes().len() >= LARGE_BLOCK_BYTES;
+        if is_large && !self.access.is_standalone() {
+            self.delay_relays(from, block);
+        }
         let author = self
             .spreads
             .databases
@@ -255,7 +259,7 @@ impl SyncMachine {
             .origins
             .receive(block)?;
         self.await_block(author, database, block.dot());
-        if block.bytes().len() >= LARGE_BLOCK_BYTES && self.access.is_standalone() {
+        if is_large && self.access.is_standalone() {
             self.large_block_arrived(database);
         }
         let id = self.session_id(&from, &database)?;
@@ -270,6 +274,22 @@ impl SyncMachine {
             self.spreads.changed.insert(database);
         }
         Some(())
+    }
+
+    /// Members are never selective. If a member has sent its own large block, it is sending that block to the other members too.
+    fn delay_relays(&mut self, from: PeerId, block: &Block) {
+        let author = crate::identity::peer_of(&block.author().public_key);
+        if author != Some(from) || !self.access.counts_as_copy(&from) {
+            return;
+        }
+        for id in self.ranked_sessions(&block.database()) {
+            if let Some(session) = self.sessions.get_mut(&id)
+                && !session.pulls
+                && self.access.counts_as_copy(&session.peer)
+            {
+                session.sender.relay.large_until = self.now + LARGE_BLOCK_MEMORY;
+            }
+        }
     }
 
     fn large_block_arrived(&mut self, database: DatabaseId) {

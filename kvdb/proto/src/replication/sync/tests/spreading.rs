@@ -129,6 +129,28 @@ fn node_with_two_peers_is_selective_while_large_blocks_arrive() {
 }
 
 #[test]
+fn member_relays_a_large_block_only_to_a_member_that_makes_no_progress() {
+    let (mut world, db) = mesh(3);
+    for n in 0..3 {
+        let others = (0..3).filter(|other| *other != n);
+        let others: Vec<_> = others.map(|other| world.nodes[other].id).collect();
+        world.change_access(n, |policy| {
+            for id in others {
+                policy.rules.peers.insert(id, Access::Member);
+            }
+        });
+    }
+    world.pass(10 * SECOND);
+    world.log.clear();
+    world.stall(0, 2);
+    world.put(0, db, "/k", 512 << 10);
+    world.pass(SECOND / 2);
+    assert_eq!(world.block_senders(2), [0]);
+    world.pass(SECOND);
+    assert_eq!(world.block_senders(2), [0, 1]);
+}
+
+#[test]
 fn peers_of_release_0_5_do_not_count_and_members_are_never_selective() {
     let db = database("d");
     for (old_peers, is_member, is_selective) in
