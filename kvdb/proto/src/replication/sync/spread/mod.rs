@@ -157,6 +157,7 @@ impl SyncMachine {
             return;
         }
         let spread = self.spreads.databases.entry(database).or_default();
+        spread.pulls.expects_large = spread.large_until.is_some();
         let few = if spread.large_until.is_some() {
             1
         } else {

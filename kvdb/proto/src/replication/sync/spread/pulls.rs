@@ -14,6 +14,8 @@ use crate::replication::sync::SessionId;
 
 /// How long a reported block may still be on its way.
 const GRACE: Moment = Moment::from_millis(500);
+/// The same while large blocks arrive. One of those takes a second at 8 Mbit/s.
+const LARGE_GRACE: Moment = Moment::from_secs(2);
 /// How long a pull may make no progress. It grows with each peer that times out, in case this node's own link is slow.
 const TIMEOUT: Backoff = Backoff::new(Moment::from_secs(2), Moment::from_secs(16));
 /// The backoff between pulls from a peer that does not deliver, or whose blocks this node refuses.
@@ -50,6 +52,8 @@ struct Failures {
 pub(super) struct Pulls {
     /// When to call [`Self::check`].
     pub(super) due: Option<Moment>,
+    /// Large blocks are arriving.
+    pub(super) expects_large: bool,
     /// The first missing block of each writer, as of the last check.
     awaited: VersionVector,
     running: Option<Pull>,
@@ -59,9 +63,17 @@ pub(super) struct Pulls {
 }
 
 impl Pulls {
+    fn grace(&self) -> Moment {
+        if self.expects_large {
+            LARGE_GRACE
+        } else {
+            GRACE
+        }
+    }
+
     /// Schedules a check, because a peer has reported a block that this node lacks.
     pub(super) fn reported(&mut self, now: Moment) {
-        if self.due.is_none_or(|at| at > now + GRACE) {
+        if self.due.is_none_or(|at| at > now + self.grace()) {
             self.due = Some(now);
         }
     }
@@ -120,7 +132,7 @@ impl Pulls {
             .min_by_key(|supplier| (retry_at(supplier), supplier.is_reader));
         self.due = suppliers
             .iter()
-            .map(|supplier| retry_at(supplier).max(now + GRACE))
+            .map(|supplier| retry_at(supplier).max(now + self.grace()))
             .min();
         self.awaited = VersionVector::default();
         for dot in suppliers.iter().flat_map(|it| it.missing.iter()).map(next) {
