@@ -270,6 +270,8 @@ impl Inner {
     ) -> Cursor<'a> {
         let mut options = ReadOptions::default();
         options.set_max_skippable_internal_keys(limit.unwrap_or(0));
+        // A catch-up's staged values are read in one pass, so they would only fill the cache.
+        options.fill_cache(family != Family::Staging);
         options.set_iterate_lower_bound(range.start);
         options.set_iterate_upper_bound(range.end);
         let handle = self.family(family);
