@@ -207,8 +207,8 @@ fn device_that_rebooted_without_a_clock_frees_only_the_values_that_had_their_lif
 #[ignore = "needs root for mounts"]
 fn offline_device_with_a_prefix_frees_its_deleted_values() {
     let mut field = Field::new(PREFIX);
-    // The rebase would have no space to download these again.
-    (0..88).for_each(|number| field.put(&format!("/7/live/sent/{number}")));
+    // The rebase would have no space to download these again. They are fewer than the late values, which therefore need an eviction.
+    (0..72).for_each(|number| field.put(&format!("/7/live/sent/{number}")));
     field.device.sh(WAIT);
     field.centre.0.stop();
     field.put("/7/kept");
