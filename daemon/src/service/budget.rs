@@ -3,8 +3,8 @@
 //! Shares are dynamic thresholds (Choudhury and Hahne): a token may hold up to three times what remains free. One token can
 //! thus use most of an idle node, and the next still finds capacity. The last sixteenth is for unlimited admin tokens.
 //!
-//! Requests that only wait leave capacity for the others. Watches and waits may hold three quarters of the connections, a request queues
-//! for a slot only while `Requests` has an eighth of them to spare, and watches have their own memory.
+//! Requests that only wait leave capacity for the others. Watches, waits and listings together leave some of the `Requests`, a request
+//! queues for a slot only while even more are free, and watches have their own memory.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -32,6 +32,10 @@ const SHARE_OF_FREE: usize = 3;
 const RESERVE_DIVISOR: usize = 16;
 /// A request queues for a slot only while its caller could still use one in so many of the connections.
 const QUEUE_RESERVE_DIVISOR: usize = 8;
+/// Lasting requests leave their caller one in so many of the connections. That is more than Redis clients leave for HTTP.
+const LASTING_RESERVE_DIVISOR: usize = 12;
+/// The slots of requests that last for as long as their client wants.
+const LASTING: [Resource; 3] = [Resource::Watches, Resource::Waits, Resource::Listings];
 /// After a holder has refused a get, the token runs only so many at once, for so long.
 const THROTTLED_GETS: usize = 8;
 const THROTTLE_TIME: Duration = Duration::from_secs(5);
@@ -110,6 +114,13 @@ pub(super) struct Usage {
     gets: Semaphore,
 }
 
+impl Usage {
+    fn lasting(&self) -> usize {
+        let held = |resource| self.held.of(resource).load(Relaxed);
+        LASTING.into_iter().map(held).sum()
+    }
+}
+
 impl Default for Usage {
     fn default() -> Self {
         static CORES: std::sync::LazyLock<usize> = std::sync::LazyLock::new(|| {
@@ -168,23 +179,39 @@ impl Caller {
 
     /// Whether this caller may add `more` to its part of a budget, of which all callers then hold `total`.
     fn may_add(&self, resource: Resource, more: usize, total: usize) -> bool {
+        let own = |usage: &Usage| usage.held.of(resource).load(Relaxed) + more;
+        self.is_within_share(resource, own, total)
+    }
+
+    /// Whether this caller may hold `own` of a budget, of which all callers then hold `total`.
+    fn is_within_share(
+        &self,
+        resource: Resource,
+        own: impl FnOnce(&Usage) -> usize,
+        total: usize,
+    ) -> bool {
         let capacity = self.unauthenticated().budget.capacity(resource);
         match self.usage().filter(|_| !self.is_privileged()) {
-            Some(own) => {
+            Some(usage) => {
                 let free = (capacity - capacity / RESERVE_DIVISOR).saturating_sub(total);
-                own.held.of(resource).load(Relaxed) + more <= SHARE_OF_FREE * free
+                own(usage) <= SHARE_OF_FREE * free
             }
             None => total <= capacity,
         }
     }
 
+    /// Whether this caller could still send other requests after it has taken `more` lasting slots.
+    fn leaves_requests(&self, more: usize) -> bool {
+        let budget = &self.unauthenticated().budget;
+        let reserve = budget.connections / LASTING_RESERVE_DIVISOR;
+        let needed = |usage: &Usage| usage.lasting() + more + reserve;
+        self.is_within_share(Resource::Requests, needed, needed(&budget.usage))
+    }
+
     /// Whether a request may wait for a resource. It counts toward `Requests` meanwhile.
     fn may_queue_for(&self, resource: Resource) -> bool {
         // A watch that queues for anything else has one of the `Watches`, and a request that queues for memory is about to work.
-        if !matches!(
-            resource,
-            Resource::Watches | Resource::Waits | Resource::Listings
-        ) {
+        if !LASTING.contains(&resource) {
             return true;
         }
         let budget = &self.unauthenticated().budget;
@@ -362,6 +389,12 @@ impl Charge {
             .map(|usage| usage.held.of(self.resource));
         // Wraps if the charge shrinks.
         let change = amount.wrapping_sub(self.amount);
+        if amount > self.amount
+            && LASTING.contains(&self.resource)
+            && !self.caller.leaves_requests(change)
+        {
+            return false;
+        }
         let fits = |total: &usize| {
             amount < self.amount || self.caller.may_add(self.resource, change, *total)
         };

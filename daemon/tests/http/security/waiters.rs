@@ -84,6 +84,38 @@ fn writes_succeed_while_watches_and_waits_outnumber_the_connections() {
 }
 
 #[test]
+fn writes_succeed_beside_watches_waits_and_unread_listings() {
+    // The node allows 84 requests, of which the three kinds could take 48, 24 and 24.
+    let node = start(256);
+    let user = application(&node, false);
+    for number in 0..12 {
+        let put = user.send("PUT", &format!("keys/{number}"), &"x".repeat(MIB));
+        assert_eq!(put.status, 200, "{put:?}");
+    }
+    let written = user.check("PUT", "keys/k", 200).json();
+    let dot = written["dot"].as_str().unwrap();
+    let open = |route: &str, resource: &str, count: usize| {
+        let path = format!("/v1/databases/d/{route}");
+        let one = |_| http::stream(&user.url, &path, "").unwrap();
+        let sockets: Vec<_> = (0..count).map(one).collect();
+        wait_for(resource, || {
+            let metrics = user.check("GET", "/metrics", 200).text();
+            metrics.contains(&format!(
+                "kvdb_budget_used{{resource=\"{resource}\"}} {count}\n"
+            ))
+        });
+        sockets
+    };
+    let _listings = open("list?prefix=/", "listings", 12);
+    let _waits = open(&format!("wait?dot={dot}9999&timeout_ms=60000"), "waits", 24);
+    let _watches = open("watch?prefix=/quiet", "watches", 40);
+    let path = "/v1/databases/d/watch?prefix=/quiet";
+    let one_more = http::stream(&user.url, path, "").unwrap();
+    assert!(refusal(&one_more).is_some());
+    assert_writes_succeed(&node, &user);
+}
+
+#[test]
 fn watches_of_many_databases_leave_memory_for_writes() {
     for has_token in [false, true] {
         let node = start(1_024);
