@@ -390,13 +390,25 @@ impl Client {
         idempotent: bool,
         mut attempt: impl FnMut(usize, Timing) -> Result<T, ClientError>,
     ) -> Result<T, ClientError> {
+        self.retry_with(path, idempotent, |at, attempts| {
+            attempt(at, attempts.timing())
+        })
+    }
+
+    /// As [`Self::retry`], for an attempt that changes the retry time.
+    pub(crate) fn retry_with<T>(
+        &self,
+        path: &str,
+        idempotent: bool,
+        mut attempt: impl FnMut(usize, &mut Attempts) -> Result<T, ClientError>,
+    ) -> Result<T, ClientError> {
         let mut attempts = self.attempts(path, idempotent);
         if !path.contains("deadline_ms=") {
             attempts.not_ready_for = self.not_ready_for;
         }
         loop {
             let at = self.current_server();
-            let error = match attempt(at, attempts.timing()) {
+            let error = match attempt(at, &mut attempts) {
                 Ok(response) => return Ok(response),
                 Err(error) => error,
             };

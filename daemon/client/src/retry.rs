@@ -98,6 +98,17 @@ impl Attempts {
         }
     }
 
+    /// Starts the retry time again, because a transfer has got further than in its earlier attempts.
+    pub(crate) fn progressed(&mut self) {
+        self.started = Instant::now();
+        self.backoff.reset();
+    }
+
+    /// Allows only the attempts that need no pause, that is, those at the servers that have not failed yet.
+    pub(crate) fn stop_waiting(&mut self) {
+        self.retry_for = Duration::ZERO;
+    }
+
     /// Decides how to continue after a failed attempt, or returns the call's final error.
     pub(crate) fn failed(
         &mut self,

@@ -282,6 +282,31 @@ fn download_outlives_the_removal_of_its_file() {
 }
 
 #[test]
+fn upload_that_outlasts_the_retry_time_survives_a_restart_of_its_node() {
+    let (mut node, url) = start_with("KVDB_DATABASES", "d");
+    let bytes = content(40 * CHUNK);
+    let path = node.path("source");
+    std::fs::write(&path, &bytes).unwrap();
+    let retry_for = std::time::Duration::from_secs(1);
+    let client = Client::new([url]).unwrap().with_retries(retry_for);
+    let database = client.database(&"d".parse().unwrap());
+    let key = Key::parse("/a").unwrap();
+    let mut has_restarted = false;
+    let mut restart = |done: u64, total: u64| {
+        if done > total / 2 && !has_restarted {
+            has_restarted = true;
+            node.kill();
+            std::thread::sleep(retry_for);
+            node.start();
+        }
+        Ok(())
+    };
+    let put = database.put_file_observed(&key, &path, &WriteOptions::default(), &mut restart);
+    assert_eq!(put.unwrap().length, bytes.len() as u64);
+    assert!(has_restarted);
+}
+
+#[test]
 fn source_that_changes_during_the_upload_is_not_stored() {
     let node = TestNode::start();
     let path = node.path("source");

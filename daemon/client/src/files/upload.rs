@@ -9,6 +9,8 @@ use sha2::{Digest as _, Sha256};
 
 use super::{Observer, PIECE_BYTES};
 use crate::api::{ResumableUpload, ResumableUploads, Uploaded};
+use crate::problem::Code;
+use crate::retry::Attempts;
 use crate::url::Url;
 use crate::{ClientError, Database, WriteOptions, read_json};
 
@@ -37,8 +39,8 @@ impl Database {
             return self.put_stream(key, &mut file, options);
         }
         let length = before.len();
-        // Without the deadline, which is for each chunk.
-        self.client().retry("", true, |_, _| {
+        let mut furthest = 0;
+        let mut attempt = |attempts: &mut Attempts| {
             let url = self.file_write_url(key, options)?.with("length", length);
             let offers = self.prepare(key, Some(length), options)?;
             let resume = matching(&mut file, offers).map_err(unreadable)?;
@@ -55,7 +57,21 @@ impl Database {
                 position: resume.map_or(0, |upload| upload.offset),
                 observer: &mut *observer,
             };
-            self.send_body(key, &url, &mut unchanged, Some(length), options)
+            let result = self.send_body(key, &url, &mut unchanged, Some(length), options);
+            if unchanged.position > furthest {
+                furthest = unchanged.position;
+                attempts.progressed();
+            }
+            result
+        };
+        // Without the deadline, which is for each chunk.
+        self.client().retry_with("", true, |_, attempts| {
+            attempt(attempts).inspect_err(|error| {
+                // Another member may have space, but waiting will hardly free enough for a file.
+                if matches!(error.code(), Some(Code::DiskFull | Code::HistoryFull)) {
+                    attempts.stop_waiting();
+                }
+            })
         })
     }
 
