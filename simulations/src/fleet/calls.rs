@@ -61,6 +61,8 @@ pub(crate) struct Calls {
     pub(super) ops: BTreeMap<u64, Vec<WriteOp>>,
     /// The reads that are gets. The others return all siblings at and below their key; see [`super::listing`].
     pub(super) gets: BTreeSet<u64>,
+    /// The scripted calls whose next attempt comes from a [`Repeater::Proxy`].
+    pub(super) repeats: BTreeSet<u64>,
     first_attempts: BTreeMap<RequestId, FirstAttempt>,
     /// The calls that their members are to retry, by token, until the member takes them.
     pub(super) submissions: BTreeMap<u64, Submission>,

@@ -423,7 +423,11 @@ impl World {
         // The member retries the calls of clients. Probes and scripts make single attempts.
         if asked.client < self.fleet.clients.len() || asked.client == CALLBACK_CLIENT {
             if asked.read.is_none() {
-                let by = self.repeater(asked.client);
+                let by = if self.fleet.calls.repeats.remove(&asked.number) {
+                    Repeater::Proxy
+                } else {
+                    self.repeater(asked.client)
+                };
                 let calls = &mut self.fleet.calls;
                 calls.describe_attempt(&mut submission, by, node, self.now);
             }

@@ -3,6 +3,7 @@
 //! ```text
 //! 40  call 1 put /k x       # another line with this key and value is a retry of the same request
 //! 40  call 1 put /k x 20    # with a TTL, which each attempt counts from its own start
+//! 40  call 1 repeat /k x    # a proxy sends the first attempt of that put again, so the call does not say that it is a retry
 //! 40  call 1 update /k y    # on condition that the key stays as that node has it
 //! 40  call 1 delete /k
 //! 40  call 1 get /k y       # the read must find this value, or `absent`
@@ -36,6 +37,7 @@ pub(crate) struct ScriptedCall {
     node: NodeId,
     key: Key,
     action: Action,
+    is_repeat: bool,
 }
 
 impl ScriptedCall {
@@ -46,7 +48,7 @@ impl ScriptedCall {
         };
         let bytes = |text: &str| Bytes::copy_from_slice(text.as_bytes());
         let action = match (*verb, rest) {
-            ("put", [value]) => Action::Put {
+            ("put" | "repeat", [value]) => Action::Put {
                 value: bytes(value),
                 ttl: None,
             },
@@ -65,6 +67,7 @@ impl ScriptedCall {
             node: node.parse().ok()?,
             key: Key::parse(key).ok()?,
             action,
+            is_repeat: *verb == "repeat",
         })
     }
 
@@ -134,6 +137,9 @@ impl World {
             conditional: matches!(call.action, Action::Update(_)),
             stale: false,
         };
+        if call.is_repeat {
+            self.fleet.calls.repeats.insert(number);
+        }
         self.call_then(call.node, asked, move |world, code, answer| {
             world.count(scripted_mark(code));
             world.note_violation("expected by the script", call.check(code, &answer));
