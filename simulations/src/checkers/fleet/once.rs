@@ -2,7 +2,7 @@
 //!
 //! - It skips the quorum check: the retry of a local write, or of one below the write quorum, can overtake its block.
 //! - It reached two runs of an engine without agreement, and a fault came before its confirmation.
-//! - Its plain attempt reached an engine, and after a fault the holders have agreed on its fence.
+//! - One outcome is its plain attempt and the other is agreed, it has a fence, and a fault came before its confirmation.
 //! - It is a batch that a member of 0.5.0 or 0.6.0 sent to an engine, and that an upgraded member has retried by agreement after a fault.
 //! - Two edge replicas were each asked for it. A rebase also repeats a request, with the same outcome under another dot.
 
@@ -115,15 +115,81 @@ impl Once {
         self.submissions.get(request).is_some_and(|it| *it > 1)
     }
 
-    fn has_both_attempts(&self, request: &RequestId) -> bool {
-        self.fenced.contains(request) && self.engines.contains_key(request)
+    /// Whether a fault came before the request's confirmation.
+    fn is_disturbed(&self, request: &RequestId) -> bool {
+        self.faults && !self.undisturbed.contains(request)
     }
 
-    fn may_repeat(&self, request: &RequestId) -> bool {
+    /// Whether two outcomes are a plain attempt that a fault has delayed, and the agreed attempt that followed its fence.
+    fn are_both_attempts(
+        &self,
+        request: &RequestId,
+        database: DatabaseId,
+        dots: [Dot; 2],
+        model: &Model,
+    ) -> bool {
+        let is_agreed = |dot: Dot| {
+            let block = model.blocks.get(&(database, dot));
+            block.map(|block| model.is_term(block))
+        };
+        let kinds = dots.map(is_agreed);
+        self.is_disturbed(request)
+            && self.fenced.contains(request)
+            && kinds.contains(&Some(true))
+            && kinds.contains(&Some(false))
+    }
+
+    fn may_repeat(&self, request: &RequestId, dots: [Dot; 2], model: &Model) -> bool {
         let has_failed_over = self.engines.get(request).is_some_and(|it| it.len() > 1);
-        let is_disturbed = self.faults && !self.undisturbed.contains(request);
-        let has_both_kinds = self.proposed.contains(request) || self.has_both_attempts(request);
-        self.exempt.contains(request) || (is_disturbed && (has_failed_over || has_both_kinds))
+        let has_rival = has_failed_over || self.proposed.contains(request);
+        let database = self.databases.get(request);
+        self.exempt.contains(request)
+            || (self.is_disturbed(request) && has_rival)
+            || database.is_some_and(|it| self.are_both_attempts(request, *it, dots, model))
+    }
+
+    /// Checks the dot in a holder's response against the outcome that the holder has on record.
+    fn check_response(
+        &self,
+        node: NodeId,
+        database: DatabaseId,
+        asked: &Asked,
+        dot: Dot,
+        is_done: bool,
+        model: &Model,
+    ) -> Verdict {
+        let request = asked.request;
+        let copy = model.copy(node, database);
+        let first = copy.answers.get(&request).copied();
+        // If one snapshot brings two outcomes, the node keeps its sender's choice, which the model cannot know.
+        let is_unsure = copy.unsure.contains(&request);
+        // A plain batch, or a conditional write that does without a quorum, can be committed elsewhere while its proposal awaits votes.
+        let is_proposed = |dot: Dot| {
+            let block = model.blocks.get(&(database, dot));
+            block.is_some_and(|block| model.is_term(block))
+        };
+        let is_weak =
+            asked.durability.is_some() && !model.quorums.needs_agreement(&database, asked);
+        let are_both_attempts = first
+            .is_some_and(|first| self.are_both_attempts(&request, database, [first, dot], model));
+        let is_overtaken = (is_weak || are_both_attempts || self.plain_batches.contains(&request))
+            && is_proposed(dot)
+            && first.is_some_and(|first| !is_proposed(first));
+        let outcome = RequestOutcome { request, dot };
+        // The response has the outcome of the commit, here or at a delegate. A higher copy may have arrived since.
+        let was_outcome = self.committed.contains(&outcome) && first.is_some();
+        // The same for a retry that found its record in a proposal, which no engine responds to.
+        let was_recorded = self.recorded.contains(&RecordedOutcome { node, outcome })
+            && (are_both_attempts || self.proposed.contains(&request));
+        let one_of_them = (is_unsure || is_overtaken || was_outcome || was_recorded)
+            && answers(model, database, &dot, &request);
+        if !one_of_them && first.map_or(is_done, |first| first != dot) {
+            return Err(format!(
+                "n{node} responds to #{} with {dot}, but its first outcome was {first:?}",
+                asked.number
+            ));
+        }
+        Ok(())
     }
 }
 
@@ -192,47 +258,7 @@ impl Check for Once {
             }) => {
                 // The write quorum may have risen since the call began.
                 self.note_exemption(database, asked, model);
-                let copy = model.copy(*node, *database);
-                let first = copy.answers.get(&asked.request);
-                // If one snapshot brings two outcomes, the node keeps its sender's choice, which the model cannot know.
-                let is_unsure = copy.unsure.contains(&asked.request);
-                // A plain batch, or a conditional write that does without a quorum, can be committed elsewhere while its proposal awaits votes.
-                let is_proposed = |dot: &Dot| {
-                    model
-                        .blocks
-                        .get(&(*database, *dot))
-                        .is_some_and(|it| model.is_term(it))
-                };
-                let is_weak =
-                    asked.durability.is_some() && !model.quorums.needs_agreement(database, asked);
-                let has_both_attempts = self.has_both_attempts(&asked.request);
-                let is_overtaken =
-                    (is_weak || has_both_attempts || self.plain_batches.contains(&asked.request))
-                        && is_proposed(dot)
-                        && first.is_some_and(|it| !is_proposed(it));
-                let outcome = RequestOutcome {
-                    request: asked.request,
-                    dot: *dot,
-                };
-                // The response has the outcome of the commit, here or at a delegate. A higher copy may have arrived since.
-                let was_outcome = self.committed.contains(&outcome) && first.is_some();
-                // The same for a retry that found its record in a proposal, which no engine responds to.
-                let recorded = RecordedOutcome {
-                    node: *node,
-                    outcome,
-                };
-                let was_recorded = self.recorded.contains(&recorded)
-                    && (has_both_attempts || self.proposed.contains(&asked.request));
-                let one_of_them = (is_unsure || is_overtaken || was_outcome || was_recorded)
-                    && answers(model, *database, dot, &asked.request);
-                if !one_of_them
-                    && (first.is_some_and(|first| first != dot) || (first.is_none() && *done))
-                {
-                    return Err(format!(
-                        "n{node} responds to #{} with {dot}, but its first outcome was {first:?}",
-                        asked.number
-                    ));
-                }
+                self.check_response(*node, *database, asked, *dot, *done, model)?;
             }
             Observation::Fleet(FleetObservation::Answered {
                 asked,
@@ -245,7 +271,7 @@ impl Check for Once {
                 }
                 let Some(dot) = answer.dot else { return Ok(()) };
                 let first = *self.outcomes.entry(asked.request).or_insert(dot);
-                if first != dot && !self.may_repeat(&asked.request) {
+                if first != dot && !self.may_repeat(&asked.request, [first, dot], model) {
                     return Err(format!(
                         "client {} received {first} and {dot} for one request",
                         asked.client
@@ -290,7 +316,7 @@ impl Check for Once {
             let is_lost_marker = |answer: &Answer| answer.ops.is_empty() && is_lost_at_edge(block);
             for answer in block.answers().iter().filter(|it| !is_lost_marker(it)) {
                 if let Some(other) = answers.insert(answer.request, block)
-                    && !self.may_repeat(&answer.request)
+                    && !self.may_repeat(&answer.request, [other.dot(), block.dot()], model)
                     && !(self.is_retried(&answer.request) && are_two_edges(block, other))
                 {
                     return Err(format!(

@@ -353,3 +353,79 @@ fn second_outcome_of_a_batch_is_allowed_only_if_an_old_member_skipped_agreement(
         assert_eq!(second.is_ok(), allowed, "{level} {reaches_engine}");
     }
 }
+
+/// An attempt of the request of `put(1, _)`. A block with the reserved key belongs to a term.
+fn attempt(writer: u8, is_agreed: bool) -> crdt::Block {
+    let change = Change::Put {
+        value: Bytes::from_static(b"v"),
+        expiry: None,
+    };
+    let template = block(writer, u64::from(writer), change, &[]);
+    let mut ops = template.ops().to_vec();
+    if is_agreed {
+        ops[0].key = Key::ballots();
+    }
+    let draft = crdt::Draft {
+        database: DATABASE,
+        author: template.author(),
+        seq: 1,
+        stamp: template.stamp(),
+        parents: Vec::new(),
+        ops,
+        answers: vec![crdt::Answer {
+            request: crdt::RequestId([1; 16]),
+            ops: vec![0],
+        }],
+    };
+    crdt::Block::seal(draft, &crdt::testing::FakeSigner([writer; 32])).unwrap()
+}
+
+#[test]
+fn response_with_another_attempt_is_allowed_only_after_a_fault_and_a_fence() {
+    for (has_fault, has_fence, is_first_agreed, allowed) in [
+        (true, true, false, true),
+        (false, true, false, false),
+        (true, false, false, false),
+        (true, true, true, false),
+    ] {
+        let mut asked = put(1, "/keys/1");
+        asked.conditional = false;
+        asked.durability = None;
+        let first = attempt(1, is_first_agreed);
+        let second = attempt(2, true);
+        let mut model = Model::default();
+        model.take(NODE, &first);
+        model.take(NODE + 1, &second);
+        let mut check = once::Once::default();
+        let call = FleetObservation::Asked {
+            node: NODE,
+            database: DATABASE,
+            asked: &asked,
+        };
+        check.seen(&Observation::Fleet(&call), &model).unwrap();
+        if has_fault {
+            let fault = Observation::Fault {
+                number: 0,
+                node: None,
+            };
+            check.seen(&fault, &model).unwrap();
+        }
+        if has_fence {
+            let fence = crdt::internal::fence_id(asked.request);
+            let record = crdt::RequestRecord {
+                dot: dot(1),
+                ops: Vec::new(),
+                stamp: crdt::Stamp(0),
+            };
+            let mut set = empty_set();
+            set.requests.push((fence, record));
+            check.committed(NODE, &set, &model).unwrap();
+        }
+        let verdict = served(&mut check, &model, &asked, second.dot(), 1);
+        assert_eq!(
+            verdict.is_ok(),
+            allowed,
+            "{has_fault} {has_fence} {is_first_agreed}"
+        );
+    }
+}
