@@ -147,7 +147,14 @@ fn repair(args: &VerifyArgs) -> Result<(), Failure> {
     print(format!(
         "database {name} {state} from {from}; the previous values of {} keys were saved to {}",
         done.saved_keys, done.saved_to
-    ))
+    ))?;
+    let mut damages = done.verified.iter().flat_map(|report| &report.damages);
+    if damages.any(|damage| damage.contains(".sst")) {
+        note(
+            "a table file was corrupt; if `kvdb status` still reports it, repair each other corrupt database, and restart the node to remove the file",
+        );
+    }
+    Ok(())
 }
 
 /// The directories besides `home`. A copy has none, because its index names those of the original.

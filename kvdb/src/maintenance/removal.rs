@@ -15,11 +15,12 @@ const MERGE_INTERVAL: Duration = Duration::from_secs(10);
 /// Runs until it is aborted.
 pub(crate) async fn run(shards: Arc<Shards>) {
     let rows = |store: &RocksStore| {
+        // First, because a removal's flush can start a compaction.
+        let paused = store.pause_compactions();
         if store.has_replaced_rows() {
-            store.remove_dropped()
-        } else {
-            Ok(())
+            store.remove_dropped()?;
         }
+        paused
     };
     // It has its own loop, because a hot key keeps writing while a removal rewrites files.
     let grown_trash = |store: &RocksStore| {

@@ -245,17 +245,28 @@ impl Shards {
     /// Whether [`Self::observe_unusable`] may find anything.
     pub(crate) fn has_unusable(&self, sample: &Sample) -> bool {
         is_at_limit(sample)
-            || self
-                .open
-                .iter()
-                .any(|shard| !shard.damaged.lock().is_empty() || !shard.corrupt().is_empty())
+            || self.open.iter().any(|shard| {
+                !shard.damaged.lock().is_empty()
+                    || !shard.corrupt().is_empty()
+                    || shard.corrupt_table().is_some()
+            })
     }
 
-    /// Adds the databases that are corrupt or cannot be opened. May wait for a disk.
+    /// Adds the corrupt tables, and the databases that are corrupt or cannot be opened. May wait for a disk.
     pub(crate) fn observe_unusable(&self, sample: &mut Sample) {
         let mut closed = 0;
         for shard in self.all() {
             let corrupt = shard.corrupt();
+            // While a copy is corrupt, its condition names the next step.
+            if corrupt.is_empty()
+                && let Some(cause) = shard.corrupt_table()
+            {
+                sample.findings.add(Reason::DatabaseCorrupt, || {
+                    let directory = shard.directory.display();
+                    let message = format!("a table file in {directory} is corrupt: {cause}; export any database that no other node has, and restart this node to remove the file; if it remains, the log says why");
+                    (Subject::location(&directory), message)
+                });
+            }
             for record in shard.read(RocksStore::databases).unwrap_or_default() {
                 let name = record.name;
                 if let Some(cause) = shard.damage(&record.id) {

@@ -88,6 +88,11 @@ impl Shard {
         self.store.try_read(RocksStore::corrupt).unwrap_or_default()
     }
 
+    /// The cause that names a corrupt table, if the store has one. Never waits for a disk.
+    pub(super) fn corrupt_table(&self) -> Option<String> {
+        self.store.try_read(RocksStore::corrupt_table).flatten()
+    }
+
     /// Replaces an unreadable database with an empty one.
     pub(crate) fn begin_anew(&self, record: &DatabaseRecord) -> Result<(), ReadError> {
         self.read(|store| store.begin_anew(record))?;

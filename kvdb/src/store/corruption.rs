@@ -4,9 +4,11 @@
 //! a file, because corruption survives a restart and is copied into backups.
 //!
 //! A failed compaction names no database. Its finding is *unlocated* until a scan of all copies has replaced it with theirs.
+//!
+//! A checksum mismatch in a table is also a finding about that table, which lasts until [`corrupt_tables`](super::corrupt_tables) or a
+//! removal has deleted it.
 
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -14,6 +16,7 @@ use std::path::{Path, PathBuf};
 use crdt::DatabaseId;
 use kvdb_proto::format::layout::{Family, number_range};
 use parking_lot::Mutex;
+use rocksdb::LiveFile;
 
 use super::reclaim::key_range;
 use super::removal::{FAMILIES, number_of};
@@ -26,6 +29,8 @@ pub(crate) const CORRUPTION_FILE: &str = "kvdb.corrupt";
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Place {
     Unlocated,
+    /// The table with this file number. It is saved like an unlocated finding, whose cause names the table.
+    Table(u64),
     /// The copy with this value number.
     Copy(u32),
 }
@@ -36,21 +41,44 @@ pub(super) struct Corruption {
     causes: Mutex<BTreeMap<Place, String>>,
     /// `None` in a read-only store. Locked while the file is written, so that readers of `causes` do not wait for the disk.
     directory: Mutex<Option<PathBuf>>,
+    /// Whether background compactions are off, for each of `Family::ALL`.
+    pub(super) paused: Mutex<[bool; Family::ALL.len()]>,
+}
+
+/// The number of the last table file that a text names.
+pub(super) fn table_number(text: &str) -> Option<u64> {
+    let (before, _) = text.rsplit_once(".sst")?;
+    let digits = before.rsplit(|c: char| !c.is_ascii_digit()).next()?;
+    digits.parse().ok()
+}
+
+/// The table that a cause shows to be corrupt. A failed read may succeed later, so it does not count.
+fn table_in(cause: &str) -> Option<u64> {
+    table_number(cause).filter(|_| cause.contains("checksum mismatch"))
 }
 
 impl Corruption {
     pub(super) fn record(&self, place: Place, cause: &impl ToString) {
-        let mut causes = self.causes.lock();
-        if let Entry::Vacant(entry) = causes.entry(place) {
-            entry.insert(cause.to_string().replace('\n', " "));
-            drop(causes);
-            self.save();
-        }
+        let cause = cause.to_string().replace('\n', " ");
+        let table = table_in(&cause).map(Place::Table);
+        self.update(|causes| {
+            for place in std::iter::once(place).chain(table) {
+                causes.entry(place).or_insert_with(|| cause.clone());
+            }
+        });
     }
 
     pub(super) fn clear(&self, place: Place) {
-        let removed = self.causes.lock().remove(&place);
-        if removed.is_some() {
+        self.update(|causes| drop(causes.remove(&place)));
+    }
+
+    /// Either adds or removes findings, and saves any change.
+    fn update(&self, change: impl FnOnce(&mut BTreeMap<Place, String>)) {
+        let mut causes = self.causes.lock();
+        let before = causes.len();
+        change(&mut causes);
+        if causes.len() != before {
+            drop(causes);
             self.save();
         }
     }
@@ -69,7 +97,7 @@ impl Corruption {
 
     fn text(&self) -> String {
         let line = |(place, cause): (&Place, &String)| match place {
-            Place::Unlocated => format!("* {cause}\n"),
+            Place::Unlocated | Place::Table(_) => format!("* {cause}\n"),
             Place::Copy(values) => format!("{values} {cause}\n"),
         };
         self.causes.lock().iter().map(line).collect()
@@ -91,8 +119,13 @@ impl Corruption {
 impl RocksStore {
     /// Adopts the findings of earlier runs, and saves all further ones. Skips malformed lines, since reads find corruption again.
     pub(super) fn load_corruption(&self) -> io::Result<()> {
+        let corruption = &self.0.inner.corruption;
         let bytes = match std::fs::read(self.path().join(CORRUPTION_FILE)) {
-            Ok(bytes) => bytes,
+            Ok(bytes) => {
+                // `Tuning` has seen the file too.
+                corruption.paused.lock().fill(true);
+                bytes
+            }
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             Err(error) => {
                 let message = format!(
@@ -108,10 +141,11 @@ impl RocksStore {
                 "*" => Place::Unlocated,
                 _ => Place::Copy(number.parse().ok()?),
             };
-            Some((place, cause.to_owned()))
+            Some((place, cause))
         });
-        let corruption = &self.0.inner.corruption;
-        corruption.causes.lock().extend(findings);
+        for (place, cause) in findings {
+            corruption.record(place, &cause);
+        }
         *corruption.directory.lock() = Some(self.path().to_owned());
         self.forget_replaced_copies();
         corruption.save();
@@ -138,7 +172,7 @@ impl RocksStore {
         let all = self.0.numbers.read();
         let mut causes = self.0.inner.corruption.causes.lock();
         causes.retain(|place, _| match place {
-            Place::Unlocated => true,
+            Place::Unlocated | Place::Table(_) => true,
             Place::Copy(values) => all.values().any(|it| it.values == *values),
         });
     }
@@ -201,6 +235,36 @@ impl RocksStore {
             }
         }
         Ok(())
+    }
+
+    /// The cause that names a corrupt table, if there is one. Performs no I/O.
+    pub(crate) fn corrupt_table(&self) -> Option<String> {
+        let causes = self.0.inner.corruption.causes.lock();
+        let mut tables = causes.range(Place::Table(0)..=Place::Table(u64::MAX));
+        tables.next().map(|(_, cause)| cause.clone())
+    }
+
+    /// The corrupt tables. Forgets those that the store no longer has.
+    pub(super) fn corrupt_tables(&self) -> Result<Vec<LiveFile>, StoreError> {
+        if self.corrupt_table().is_none() {
+            return Ok(Vec::new());
+        }
+        let corruption = &self.0.inner.corruption;
+        let mut tables = self.0.inner.rocks().live_files()?;
+        let is_live = |number: u64| {
+            tables
+                .iter()
+                .any(|it| table_number(&it.name) == Some(number))
+        };
+        corruption.update(|causes| {
+            causes.retain(|place, cause| {
+                matches!(place, Place::Copy(_)) || table_in(cause).is_none_or(is_live)
+            });
+        });
+        tables.retain(|table| {
+            table_number(&table.name).is_some_and(|number| corruption.has(Place::Table(number)))
+        });
+        Ok(tables)
     }
 
     /// The databases that are known to be corrupt, each with the cause. Never blocks: the result is empty while a snapshot is being

@@ -16,8 +16,8 @@ use super::{RocksStore, StoreError, files};
 
 impl RocksStore {
     /// Removes from the store's files all values that were deleted before the call, in this database or with a dropped or
-    /// replaced copy of any database. Returns `false` if a reader, an incoming snapshot, a move or shutdown prevented that; call it
-    /// again later. A running backup keeps its own links to the old files until it ends.
+    /// replaced copy of any database. Returns `false` if a reader, an incoming snapshot, a move, a corrupt table or shutdown
+    /// prevented that; call it again later. A running backup keeps its own links to the old files until it ends.
     ///
     /// Blocks the thread while it rewrites the database's tables and all blob files, which databases share.
     ///
@@ -52,7 +52,7 @@ impl RocksStore {
         let is_moving = !self.0.departures.in_use().is_empty()
             || super::catalog::arrivals(inner)?.iter().any(|it| !it.whole);
         self.remove_dropped()?;
-        if is_moving {
+        if is_moving || self.corrupt_table().is_some() {
             return Ok(false);
         }
         let _one = self.0.reclaiming.lock();
@@ -83,6 +83,7 @@ impl RocksStore {
         );
         self.rewrite_blobs()?;
         if self.is_stopping()
+            || self.corrupt_table().is_some()
             || inner
                 .rocks()
                 .property_int_value("rocksdb.background-errors")?

@@ -18,8 +18,8 @@ use super::migrate::{self, MIGRATIONS, Migration};
 use super::recovery::Recovery;
 use super::rocks::Inner;
 use super::{
-    RocksStore, Shared, StoreError, StoreId, StoreOpenError, StoreOptions, catalog, files, moving,
-    staging,
+    RocksStore, Shared, StoreError, StoreId, StoreOpenError, StoreOptions, catalog, corrupt_tables,
+    files, moving, staging,
 };
 
 impl RocksStore {
@@ -32,6 +32,29 @@ impl RocksStore {
     /// Torn writes after the last sync are discarded. A loss of synced writes is an error unless
     /// [`StoreOptions::accept_loss`] names it; [`RocksStore::accepted_loss`] then reports it.
     pub fn open(path: &Path, options: &StoreOptions) -> Result<Self, StoreOpenError> {
+        let store = Self::open_with(path, options, MIGRATIONS)?;
+        // A second opening would not report the loss.
+        if store.accepted_loss().is_some() {
+            return Ok(store);
+        }
+        let tables = store.supersede_corrupt_tables().unwrap_or_else(|error| {
+            tracing::warn!(store = %path.display(), %error, "cannot remove a corrupt table");
+            Vec::new()
+        });
+        if tables.is_empty() {
+            return Ok(store);
+        }
+        let lock = Arc::clone(&store.0.directory);
+        drop(store);
+        match corrupt_tables::unlink(path, &tables) {
+            Ok(()) => {
+                tracing::warn!(store = %path.display(), count = tables.len(), "removed corrupt tables");
+            }
+            Err(error) => {
+                tracing::warn!(store = %path.display(), %error, "cannot remove a corrupt table");
+            }
+        }
+        drop(lock);
         Self::open_with(path, options, MIGRATIONS)
     }
 
@@ -98,6 +121,9 @@ impl RocksStore {
         moving::clean(&inner).map_err(damaged(path))?;
         let store = Self::new(inner, directory, id, lost).map_err(damaged(path))?;
         store.load_corruption().map_err(unusable(path))?;
+        if let Err(error) = store.pause_compactions() {
+            tracing::debug!(%error, "cannot resume compactions; will retry");
+        }
         store.load_conflicts();
         if stage == Stage::Restored {
             store.note_restored_trash().map_err(damaged(path))?;
@@ -146,7 +172,7 @@ impl RocksStore {
             conflicts: Conflicts::default(),
             id,
             lost,
-            directory,
+            directory: Arc::new(directory),
         })))
     }
 

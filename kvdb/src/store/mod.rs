@@ -11,7 +11,8 @@
 //! | `store/wal_padding.rs` | The WAL is opened without `O_APPEND`, and replay skips zeros |
 //! | `store/wal_padding.rs` | The newest WAL is the live one, which `async_wal_precreate` would change |
 //! | `format/wal.rs` | Record kinds 9, 10 and from 128 up hold no data, and no new manifest tag precedes the last sequence number |
-//! | `store/files.rs`, `store/recovery.rs`, `store/error.rs` | The wording of a debug property and of some errors |
+//! | `format/table_removal.rs` | The manifest's records that add a family and delete a table |
+//! | `store/files.rs`, `store/recovery.rs`, `store/error.rs`, `store/corruption.rs` | The wording of a debug property and of some errors |
 //! | `format/checksums.rs` | The layout of blob files, and of tables with the default format, checksum and index |
 //! | `store/recovery.rs` | After opening, new files get higher numbers than all files in the directory |
 
@@ -20,6 +21,7 @@ mod catalog;
 mod checkpoint;
 mod commit;
 mod conflicts;
+mod corrupt_tables;
 mod corruption;
 mod departures;
 mod directory;
@@ -130,7 +132,7 @@ struct Shared {
     lost: Option<String>,
     /// The disk's reserve when the store was opened. File sizes are scaled to it.
     reserve: u64,
-    directory: Directory,
+    directory: Arc<Directory>,
 }
 
 /// RocksDB's estimate of one database's bytes on disk. It excludes memtables and the large values in blob files.

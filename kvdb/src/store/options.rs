@@ -11,6 +11,8 @@ use kvdb_proto::limits::{
 };
 use rocksdb::{BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType, Options};
 
+use super::CORRUPTION_FILE;
+
 const MIB: usize = 1 << 20;
 
 /// Settings of a store.
@@ -101,6 +103,8 @@ pub(super) fn row_files() -> &'static Options {
 pub(super) struct Tuning {
     store: StoreOptions,
     step: u64,
+    /// Compactions would otherwise start before the store knows which families have a corrupt table.
+    has_findings: bool,
 }
 
 impl Tuning {
@@ -113,7 +117,11 @@ impl Tuning {
                 .write_buffer_bytes
                 .min(usize::try_from(2 * step).unwrap_or(usize::MAX));
         }
-        Self { store, step }
+        Self {
+            store,
+            step,
+            has_findings: directory.join(CORRUPTION_FILE).exists(),
+        }
     }
 
     pub(super) fn database(&self, files: Files, logs: Logs) -> Options {
@@ -177,6 +185,7 @@ impl Tuning {
         options.set_target_file_size_base(self.step);
         options.set_max_bytes_for_level_base(4 * self.step);
         options.set_max_compaction_bytes(6 * self.step);
+        options.set_disable_auto_compactions(self.has_findings && family.is_some());
         // Compact a run of tombstones promptly, so that scans do not step through it. The threshold is lower for `Ages`, because each
         // eviction of request records scans that family from the start.
         let stretch = if family == Some(Family::Ages) {

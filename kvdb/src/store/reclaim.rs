@@ -143,14 +143,15 @@ impl RocksStore {
         Ok(())
     }
 
-    /// Compacts a range. The caller holds the `reclaiming` lock. The C API does not report whether the compaction succeeded.
+    /// Compacts a range, unless the family has a corrupt table. The caller holds the `reclaiming` lock. The C API does not report whether
+    /// the compaction succeeded.
     pub(super) fn rewrite(
         &self,
         family: Family,
         range: Range<Vec<u8>>,
         what: Rewrite,
     ) -> Result<(), StoreError> {
-        if self.is_stopping() {
+        if self.is_stopping() || self.has_corrupt_table(family)? {
             return Ok(());
         }
         let rocks = self.0.inner.rocks();

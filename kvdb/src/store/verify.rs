@@ -30,9 +30,12 @@ impl RocksStore {
             Ok(view) => {
                 let found = verify_reporting(&view, database, &mut Zip215(rand::rng()), progress);
                 let place = Place::Copy(view.numbers.values);
-                match found.damages.first() {
-                    Some(damage) => self.0.inner.corruption.record(place, damage),
-                    None => self.0.inner.corruption.clear(place),
+                // Each may name another table.
+                for damage in &found.damages {
+                    self.0.inner.corruption.record(place, damage);
+                }
+                if found.damages.is_empty() {
+                    self.0.inner.corruption.clear(place);
                 }
                 Ok(found)
             }

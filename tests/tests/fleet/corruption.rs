@@ -113,6 +113,32 @@ fn member_that_cannot_merge_forwards_its_calls_and_is_repaired_after_a_restart()
 }
 
 #[test]
+fn repair_and_restart_remove_a_corrupt_table() {
+    let mut fleet = start_with("Zq8#Lw2@Xv5&", "sst");
+    let repair = ["verify", "--db=demo", "--repair", "--from", &fleet.ids[0]];
+    let notes = wait_for("the repair", || {
+        let output = fleet[1].client(&repair);
+        output.status.success().then_some(output.stderr)
+    });
+    assert!(String::from_utf8_lossy(&notes).contains("restart the node"));
+    fleet[1].kill();
+    fleet[1].start();
+    let node = &fleet[1];
+    let backup = node.path("backup");
+    let backup = backup.to_str().unwrap();
+    // The finding lasts until the replaced rows are removed.
+    wait_for("a sound backup", || {
+        stdout(&mut node.cli(&["backup", backup, "--keep", "1"]));
+        let verified = node.cli(&["backup", "verify", backup]).output().unwrap();
+        verified.status.success()
+    });
+    stdout(&mut node.cli(&["compact", "--db=demo"]));
+    stdout(&mut node.cli(&["verify", "--db=demo"]));
+    node.confirm("/after", "1", "?durability=require(3)");
+    assert_eq!(fleet.value(1, "/k"), "Zq8#Lw2@Xv5&");
+}
+
+#[test]
 fn touch_of_a_corrupt_value_stops_no_write() {
     let fleet = start();
     let path = harness::key_path("/k") + "?ttl_ms=600000";

@@ -19,5 +19,6 @@ pub mod peer_addresses;
 pub mod peer_progress;
 pub mod shard_index;
 pub(crate) mod shared_values;
+pub(crate) mod table_removal;
 pub mod wal;
 pub mod watermark;

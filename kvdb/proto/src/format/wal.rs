@@ -265,9 +265,34 @@ fn unmask(masked: u32) -> u32 {
     masked.wrapping_sub(0xa282_ead8).rotate_left(15)
 }
 
-#[cfg(any(test, feature = "fuzzing"))]
 fn mask(crc: u32) -> u32 {
     crc.rotate_right(15).wrapping_add(0xa282_ead8)
+}
+
+/// Appends a record to a log or a manifest, and returns the offset of its first fragment.
+pub(super) fn append_record(log: &mut Vec<u8>, record: &[u8]) -> usize {
+    let free = BLOCK_BYTES - log.len() % BLOCK_BYTES;
+    if free < HEADER_BYTES {
+        log.resize(log.len() + free, 0);
+    }
+    let start = log.len();
+    let mut rest = record;
+    while !rest.is_empty() {
+        let free = BLOCK_BYTES - log.len() % BLOCK_BYTES;
+        let data;
+        (data, rest) = rest.split_at(rest.len().min(free - HEADER_BYTES));
+        let kind = match (log.len() == start, rest.is_empty()) {
+            (true, true) => FULL,
+            (true, false) => FIRST,
+            (false, false) => MIDDLE,
+            (false, true) => LAST,
+        };
+        let summed = [&[kind], data].concat();
+        log.extend(mask(crc32c::crc32c(&summed)).to_le_bytes());
+        log.extend(data.len().to_le_bytes().iter().take(2));
+        log.extend(summed);
+    }
+    start
 }
 
 /// Scans arbitrary bytes. Short inputs also describe a valid log, in which truncation must read as a torn write and earlier
@@ -322,28 +347,7 @@ fn write_log(first: u64, lens: impl IntoIterator<Item = usize>) -> (Vec<u8>, Vec
     let mut starts = Vec::new();
     for (sequence, len) in (first..).zip(lens) {
         let batch = [&sequence.to_le_bytes()[..], &[1, 0, 0, 0], &vec![7; len]].concat();
-        let mut rest = batch.as_slice();
-        while !rest.is_empty() {
-            let free = BLOCK_BYTES - log.len() % BLOCK_BYTES;
-            if free < HEADER_BYTES {
-                log.resize(log.len() + free, 0);
-                continue;
-            }
-            let is_first = starts.len() as u64 == sequence - first;
-            starts.extend(is_first.then_some(log.len()));
-            let data;
-            (data, rest) = rest.split_at(rest.len().min(free - HEADER_BYTES));
-            let kind = match (is_first, rest.is_empty()) {
-                (true, true) => FULL,
-                (true, false) => FIRST,
-                (false, false) => MIDDLE,
-                (false, true) => LAST,
-            };
-            let summed = [&[kind], data].concat();
-            log.extend(mask(crc32c::crc32c(&summed)).to_le_bytes());
-            log.extend(data.len().to_le_bytes().iter().take(2));
-            log.extend(summed);
-        }
+        starts.push(append_record(&mut log, &batch));
     }
     (log, starts)
 }

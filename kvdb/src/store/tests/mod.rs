@@ -3,6 +3,7 @@
 mod building;
 mod checksums;
 mod contract;
+mod corrupt_tables;
 mod damage;
 mod expiry;
 mod leftovers;
