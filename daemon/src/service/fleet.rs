@@ -32,6 +32,15 @@ pub(crate) async fn resolve_peer(caller: &Caller, text: &str) -> Result<PeerId, 
         Err(error) => Problem::bad_request(format!("{text:?} is not a peer id: {error}")),
     };
     let service = caller.unauthenticated();
+    if let Some(replica) = service.edge() {
+        let names = replica.edge().names();
+        let found = names.iter().find(|(_, name)| *name == text);
+        return found.map(|(peer, _)| *peer).ok_or_else(|| {
+            Problem::bad_request(format!(
+                "{text:?} is neither a peer id nor the name of a member that this replica knows"
+            ))
+        });
+    }
     let Ok(fleet) = service.fleet() else {
         let names = kvdb::internal::Sharing(&service.node).names();
         let found = names.iter().find(|(_, name)| *name == text);

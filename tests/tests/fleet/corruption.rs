@@ -214,6 +214,25 @@ fn backup_of_a_corrupt_copy_fails_verification_and_replaces_no_older_one() {
 }
 
 #[test]
+fn edge_replica_repairs_from_a_member_by_name() {
+    let mut member = Node::new(program());
+    member.spawn_command(&mut member.server(&["up", "--fleet-name", "hub"]));
+    member.wait_ready();
+    stdout(&mut member.cli(&["put", "/k", "v"]));
+    let invitation = stdout(&mut member.cli(&["invite", "--replica", "default"]));
+    let mut replica = Node::new(program());
+    replica.spawn_command(&mut replica.server(&["up", "--join", invitation.trim()]));
+    replica.wait_ready();
+    let repair = |from: &str| {
+        let mut command = replica.cli(&["verify", "--db=default", "--repair", "--from", from]);
+        command.output().unwrap()
+    };
+    wait_for("the repair", || repair("hub").status.success());
+    let error = repair("nobody").stderr;
+    assert!(String::from_utf8_lossy(&error).contains("nor the name of a member"));
+}
+
+#[test]
 fn new_edge_replica_leaves_a_source_that_cannot_read_its_rows() {
     let mut fleet = start();
     // Its first source is the member that admits it.
