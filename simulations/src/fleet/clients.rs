@@ -274,6 +274,7 @@ impl World {
                 .iter_mut()
                 .filter(|op| op.key.as_str().starts_with("/keys/"))
             {
+                self.draw_length(op);
                 self.draw_lifetime(node, op);
                 // As in the real driver, agreement orders touches.
                 asked.conditional |= op.touches().is_some();
@@ -331,6 +332,20 @@ impl World {
     pub(super) fn quiet_until(&self) -> Option<Time> {
         let quiet = &self.fleet.directives.quiet;
         quiet.contains(&self.now).then_some(quiet.end)
+    }
+
+    /// Pads the value of a put.
+    fn draw_length(&mut self, op: &mut LocalOp) {
+        const LARGE_BYTES: usize = 300_000;
+        let percent = self.fleet.directives.large_percent;
+        if percent > 0
+            && self.random.below(100) < percent
+            && let Change::Put { value, .. } = &mut op.change
+        {
+            let mut padded = value.to_vec();
+            padded.resize(LARGE_BYTES, b'.');
+            *value = padded.into();
+        }
     }
 
     /// Gives a put an expiry, or turns the op into a touch.

@@ -11,6 +11,7 @@
 //! partitioned             # the databases are the partitions of one; clients call each directly
 //! move-keys 400           # all clients move to new keys every 400 ms
 //! ttl 30                  # this percentage of the puts below /keys expires
+//! large 10                # this percentage of the puts below /keys has 300 kB
 //! touch 10                # this percentage of the writes below /keys is a touch, with or without a fleet
 //! update 30               # likewise for puts that keep an expiry, and conditions on one; some writes name their siblings
 //! chain                   # half of the conditional writes and reads go to keys that nothing else writes
@@ -115,6 +116,20 @@ pub(crate) struct Expectations {
 }
 
 impl Expectations {
+    fn add(&mut self, words: &[&str]) -> Option<()> {
+        match words {
+            ["plain", limit] => self.plain = Some(time(limit)?),
+            ["conditional", limit] => self.conditional = Some(time(limit)?),
+            ["time"] => self.time = true,
+            ["no-copy"] => self.no_copy = true,
+            ["one-plain-attempt"] => self.one_plain_attempt = true,
+            ["one-winner"] => self.one_winner = true,
+            ["stable"] => self.stable = true,
+            _ => return None,
+        }
+        Some(())
+    }
+
     /// Whether calls have a time limit. Each client then makes one kind of call through one member, so that it cannot hide
     /// an outage by moving to another member.
     pub(crate) fn limits_latency(&self) -> bool {
@@ -141,6 +156,7 @@ pub(crate) struct Directives {
     /// All clients move to new keys this often, so that no later write hides a lost value. 0 means never.
     pub(crate) move_keys_ms: u64,
     pub(crate) touch_percent: u64,
+    pub(crate) large_percent: u64,
     pub(crate) update_percent: u64,
     pub(crate) ttl_percent: u64,
     pub(crate) edge: Option<EdgeDirective>,
@@ -189,8 +205,6 @@ impl Directives {
                     earliest: time(at)?,
                 });
             }
-            ["expect", "plain", limit] => self.expect.plain = Some(time(limit)?),
-            ["expect", "conditional", limit] => self.expect.conditional = Some(time(limit)?),
             ["defaults"] => self.defaults = true,
             ["partitioned"] => self.partitioned = true,
             ["mix"] => self.mix = true,
@@ -214,9 +228,9 @@ impl Directives {
             }
             ["default-durability"] => self.default_durability = true,
             ["move-keys", ms] => self.move_keys_ms = ms.parse().ok()?,
+            ["large", percent] => self.large_percent = percent.parse().ok()?,
             ["touch", percent] => self.touch_percent = percent.parse().ok()?,
             ["update", percent] => self.update_percent = percent.parse().ok()?,
-            ["expect", "time"] => self.expect.time = true,
             [at, "hang", node, seconds] => {
                 self.schedule(time(at)?, Step::Hang(who(node)?, time(seconds)?));
             }
@@ -261,10 +275,7 @@ impl Directives {
                 self.expect.watch = Some(time(limit)?);
                 self.readers = true;
             }
-            ["expect", "no-copy"] => self.expect.no_copy = true,
-            ["expect", "one-plain-attempt"] => self.expect.one_plain_attempt = true,
-            ["expect", "one-winner"] => self.expect.one_winner = true,
-            ["expect", "stable"] => self.expect.stable = true,
+            ["expect", expectation @ ..] => self.expect.add(expectation)?,
             [at, "require", node, quorum] => {
                 self.schedule(time(at)?, Step::Require(who(node)?, quorum.parse().ok()?));
             }
