@@ -53,6 +53,14 @@ fn begin_put(url: &str, headers: &str) -> TcpStream {
     socket
 }
 
+/// Leaves an unfinished upload of two chunks.
+fn interrupt_put(url: &str) {
+    let mut socket = begin_put(url, "content-length: 2000000");
+    socket.write_all(&content(2 * CHUNK)).unwrap();
+    socket.shutdown(std::net::Shutdown::Write).unwrap();
+    assert!(http::tail(socket).contains("truncated"));
+}
+
 in_both_modes!(file_is_stored_read_in_ranges_and_removed);
 fn file_is_stored_read_in_ranges_and_removed(mode: Mode) {
     let node = mode.start();
@@ -434,4 +442,25 @@ fn async_client_moves_a_file_through_a_partitioned_database() {
         assert!(error.to_string().contains("partitioned"), "{error}");
     });
     assert!(std::fs::read(copy).unwrap() == content(2 * CHUNK + 1));
+}
+
+#[test]
+fn upload_stays_own_after_a_kill_but_not_after_a_restore() {
+    let (mut node, url) = start_with("KVDB_DATABASES", "d");
+    let listing = || String::from_utf8(stdout(kvdb(&url, &["file", "ls"], b""))).unwrap();
+    interrupt_put(&url);
+    let backup = node.path("backup");
+    stdout(node.cli(&["backup"]).arg(backup).output().unwrap());
+    node.kill();
+    node.start();
+    assert!(listing().contains("\tunfinished\t"));
+
+    node.kill();
+    std::fs::remove_dir_all(node.path("data")).unwrap();
+    let restore = ["restore", "backup", "data", "--keep-identity"];
+    stdout(node.cli(&restore).output().unwrap());
+    node.start();
+    let (code, line) = failed(&kvdb(&url, &["file", "rm", "/a", "--unfinished"], b""));
+    assert!(code == 1 && line.contains("needs --force"), "{line}");
+    assert!(listing().contains("\tunfinished-elsewhere\t"));
 }

@@ -12,9 +12,10 @@ use crate::{WriteOptions, new_request};
 impl Databases {
     /// The owner of the uploads that begin at this node.
     pub fn upload_owner(&self) -> Owner {
+        let node = &self.copies.node;
         match self.fleet {
             Some(_) => Owner::FLEET,
-            None => Owner::node(self.copies.node.peer_id()),
+            None => Owner::node(node.peer_id(), &Disks(node).store_ids()),
         }
     }
 }

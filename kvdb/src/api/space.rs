@@ -39,6 +39,12 @@ impl Disks<'_> {
         Ok(())
     }
 
+    /// The id of each open store. A store gets a new one when it is restored, or opened despite lost writes.
+    pub fn store_ids(self) -> Vec<[u8; 16]> {
+        let shards = self.0.inner().shards.all().iter();
+        shards.map(|shard| shard.id.0).collect()
+    }
+
     /// A counter that changes with every write to a store; `None` while a store is being reopened.
     #[must_use]
     pub fn write_count(self) -> Option<u64> {

@@ -52,9 +52,11 @@ impl Owner {
     /// All members of a fleet count as one node, because each reads the confirmed writes of the others.
     pub const FLEET: Self = Self([0; 8]);
 
-    /// A standalone peer or an edge replica.
-    pub fn node(peer: PeerId) -> Self {
-        Self(short_hash(&peer.to_bytes()))
+    /// One node, with the ids of its stores. A restore renews those, because the backup may lack the end of an upload.
+    pub fn node(peer: PeerId, stores: &[[u8; 16]]) -> Self {
+        let mut identity = peer.to_bytes();
+        identity.extend_from_slice(stores.as_flattened());
+        Self(short_hash(&identity))
     }
 }
 

@@ -163,7 +163,7 @@ impl Memory {
 
     fn other_node(&self) -> Self {
         Self {
-            owner: Owner::node(PeerId::random()),
+            owner: Owner::node(PeerId::random(), &[]),
             ..self.clone()
         }
     }

@@ -154,7 +154,7 @@ impl FileStore for Store {
     fn owner(&self) -> Owner {
         // An identity multihash of one byte.
         let multihash = [0, 1, u8::try_from(self.node.id()).unwrap()];
-        Owner::node(PeerId::from_bytes(&multihash).unwrap())
+        Owner::node(PeerId::from_bytes(&multihash).unwrap(), &[])
     }
 
     fn random(&self) -> u64 {
