@@ -178,6 +178,6 @@ impl<S: FileStore> Download<S> {
     }
 }
 
-pub(super) fn index_of(offset: u64) -> usize {
+fn index_of(offset: u64) -> usize {
     usize::try_from(offset / CHUNK_BYTES as u64).unwrap_or(usize::MAX)
 }

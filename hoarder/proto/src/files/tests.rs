@@ -452,3 +452,31 @@ fn retry_of_a_finished_resume_keeps_a_concurrent_version() {
     store.put_around(Some(resume), b"end", || ()).unwrap();
     assert_eq!(store.info().versions.len(), 2);
 }
+
+#[test]
+fn retry_adopts_a_short_last_chunk_only_at_the_announced_length() {
+    for bytes in [b"small".to_vec(), content([1, 2, 3])] {
+        let store = Memory::new();
+        store.put("/a", &bytes);
+        let head = store.keys().remove(0);
+        run(store.write(vec![Op::delete(head)])).unwrap();
+        let total = bytes.len() as u64;
+        let longer = run(prepare(&store, &file("/a"), Some(total + 1))).unwrap();
+        assert!(longer.iter().all(|offer| offer.offset < total));
+        let offer = run(prepare(&store, &file("/a"), Some(total))).unwrap()[0];
+        assert_eq!(offer.offset, total);
+
+        let resume = Some(offer);
+        let refused = store.put_around(resume, b"more", || ());
+        assert_eq!(refused, Err(FileError::CannotResume(offer.id)));
+        let length = Some(total);
+        run(put(
+            &store,
+            &file("/a"),
+            Put { length, resume },
+            source(b""),
+        ))
+        .unwrap();
+        assert!(store.has("/a", &bytes) && store.info().unfinished.is_empty());
+    }
+}

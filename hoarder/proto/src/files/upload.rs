@@ -14,7 +14,7 @@ use sha2::{Digest as _, Sha256};
 use super::head::Head;
 use super::inventory::{Inventory, Stored};
 use super::layout::{CHUNK_BYTES, Checksum, ChunkName, MAX_FILE_BYTES, checksum};
-use super::read::{Chunks, index_of, is_intact};
+use super::read::{Chunks, is_intact};
 use super::remove::{check, replace};
 use super::{FileError, FileKey, FileStore, UploadId};
 
@@ -106,7 +106,10 @@ pub async fn put<S: FileStore>(
         if let Some(stored) = stored.filter(|_| resume.id.owner == store.owner()) {
             upload.adopt(stored, resume.offset).await?;
         }
-        if upload.length == 0 || upload.position() != resume {
+        // Only the last chunk may be short.
+        let is_at_boundary =
+            resume.offset.is_multiple_of(CHUNK_BYTES as u64) || put.length == Some(resume.offset);
+        if upload.length == 0 || !is_at_boundary || upload.position() != resume {
             return Err(FileError::CannotResume(resume.id).into());
         }
     }
@@ -176,17 +179,18 @@ impl<'a, S: FileStore> Upload<'a, S> {
         Ok(())
     }
 
-    /// Takes over the stored chunks within `limit` bytes, up to the first that is missing, short or corrupt.
+    /// Takes over the stored chunks within `limit` bytes, up to the first that is missing or corrupt. A short one must end at `limit`.
     async fn adopt(&mut self, stored: &Stored, limit: u64) -> Result<(), S::Error> {
         let mut chunks = Chunks::open(self.store, self.file, self.id, 0).await?;
         for name in stored.chunks.keys() {
-            if name.index != self.checksums.len() || name.index >= index_of(limit) {
+            let expected = (limit - self.length).min(CHUNK_BYTES as u64);
+            if name.index != self.checksums.len() || expected == 0 {
                 break;
             }
             let Some(bytes) = chunks.take(&self.file.chunk(self.id, *name)).await? else {
                 break;
             };
-            if bytes.len() != CHUNK_BYTES || !is_intact(self.store, *name, &bytes).await? {
+            if bytes.len() as u64 != expected || !is_intact(self.store, *name, &bytes).await? {
                 break;
             }
             self.checksums.push(name.checksum);
