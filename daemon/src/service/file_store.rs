@@ -162,6 +162,10 @@ impl FileStore for CallerFiles {
         blocking(move || Ok(work())).await
     }
 
+    fn is_condition_failure(problem: &Problem) -> bool {
+        problem.code == Code::ConditionFailed && problem.outcome == Outcome::NotWritten
+    }
+
     fn before_head(mut problem: Problem) -> Problem {
         if problem.outcome != Outcome::NotWritten {
             problem.detail = format!("{UPLOAD_STOPPED}: {}", problem.detail);

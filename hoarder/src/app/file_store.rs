@@ -55,6 +55,10 @@ impl FileStore for EmbeddedFiles {
         done.map_err(|error| ErrorKind::Failed.because(error))
     }
 
+    fn is_condition_failure(error: &Error) -> bool {
+        error.kind() == ErrorKind::ConditionFailed
+    }
+
     fn before_head(error: Error) -> Error {
         if error.kind() != ErrorKind::MaybeWritten {
             return error;

@@ -30,7 +30,7 @@ pub enum FileError {
         "upload {0} cannot resume, because this node does not have those bytes of it; put the file again"
     )]
     CannotResume(UploadId),
-    #[error("another call has removed or finished this upload of {0}; put the file again")]
+    #[error("another call has removed this upload of {0}; put the file again")]
     UploadTaken(Key),
     #[error("file {0} not found")]
     NotFound(Key),

@@ -10,7 +10,7 @@ use super::inventory::Inventory;
 use super::{FileKey, FileStore, UploadId};
 
 /// With the longest keys and the largest head, such a batch stays below the limit of a block.
-const BATCH_OPS: usize = 2_048;
+pub(super) const BATCH_OPS: usize = 2_048;
 
 /// What a removal deletes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -169,7 +169,8 @@ impl<'a, S: TrashStore> LostVersion<'a, S> {
             replace(self.store, &now, Vec::new(), &[upload.id]).await?;
             return Ok(Restored::Changed);
         }
-        upload.finish(&now, seen).await?;
+        let ops = upload.head_ops(&now)?;
+        replace(self.store, &now, ops, &seen).await?;
         Ok(Restored::Written)
     }
 }

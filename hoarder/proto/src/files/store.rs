@@ -62,6 +62,9 @@ pub trait FileStore: Clone {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Self::Error>;
 
+    /// Whether a write has changed nothing because a condition does not hold.
+    fn is_condition_failure(error: &Self::Error) -> bool;
+
     /// Restates the error of a chunk's write: whatever became of the chunk, the file is unchanged.
     fn before_head(error: Self::Error) -> Self::Error;
 

@@ -116,6 +116,10 @@ impl FileStore for Memory {
         Ok(work())
     }
 
+    fn is_condition_failure(error: &FileError) -> bool {
+        matches!(error, FileError::Changed(_))
+    }
+
     fn before_head(error: FileError) -> FileError {
         error
     }
@@ -205,6 +209,15 @@ impl Memory {
 
     fn has(&self, key: &str, bytes: &[u8]) -> bool {
         self.range(key, 0..u64::MAX).is_ok_and(|read| read == bytes)
+    }
+
+    /// Whether `/a` has exactly the whole versions with these contents, latest first.
+    fn has_versions(&self, fills: &[[u8; 3]]) -> bool {
+        let hash = |fills: &[u8; 3]| <[u8; 32]>::from(Sha256::digest(content(*fills)));
+        let versions = self.info().versions.into_iter();
+        versions
+            .map(|version| version.sha256)
+            .eq(fills.iter().map(hash))
     }
 
     fn remove(&self, removal: Removal) -> [usize; 3] {
@@ -355,13 +368,15 @@ fn resume_needs_the_same_start_and_can_be_repeated() {
 }
 
 #[test]
-fn second_resumer_with_another_source_fails_and_damages_nothing() {
+fn second_resumer_with_another_source_gets_its_own_version() {
     let store = Memory::new();
     let offer = Some(store.interrupt(&content([1, 2, 3])));
     let first = || drop(store.put_around(offer, &vec![3; CHUNK_BYTES / 2], || ()));
-    let second = store.put_around(offer, &vec![4; CHUNK_BYTES / 2], first);
-    assert!(matches!(second, Err(FileError::UploadTaken(_))));
-    assert!(store.has("/a", &content([1, 2, 3])));
+    store
+        .put_around(offer, &vec![4; CHUNK_BYTES / 2], first)
+        .unwrap();
+    assert!(store.has_versions(&[[1, 2, 4], [1, 2, 3]]));
+    assert_eq!(store.keys().len(), 8);
 }
 
 #[test]
@@ -429,18 +444,21 @@ fn removal_of_an_upload_that_has_just_finished_deletes_nothing() {
 }
 
 #[test]
-fn only_the_first_of_two_racing_resumers_writes_the_head() {
-    let store = Memory::new();
-    let mut bytes = content([1, 2, 3]);
-    let resume = store.interrupt(&bytes);
-    let other = store.clone();
-    let rival = move || drop(other.put_around(Some(resume), b"first", || ()).unwrap());
-    store.state.borrow_mut().rival = Some(Box::new(rival));
-    store
-        .put_around(Some(resume), b"second", || ())
-        .unwrap_err();
-    bytes.truncate(2 * CHUNK_BYTES);
-    assert!(store.has("/a", &[&bytes[..], b"first"].concat()));
+fn resumer_that_loses_the_race_for_the_head_keeps_its_content() {
+    let both = [[1, 2, 4], [1, 2, 3]];
+    for (fill, versions) in [(4, &both[..]), (3, &both[1..])] {
+        let store = Memory::new();
+        let resume = Some(store.interrupt(&content([1, 2, 3])));
+        let other = store.clone();
+        let rest = vec![3; CHUNK_BYTES / 2];
+        let rival = move || drop(other.put_around(resume, &rest, || ()).unwrap());
+        store.state.borrow_mut().rival = Some(Box::new(rival));
+        store
+            .put_around(resume, &vec![fill; CHUNK_BYTES / 2], || ())
+            .unwrap();
+        assert!(store.has_versions(versions));
+        assert_eq!(store.keys().len(), 4 * versions.len());
+    }
 }
 
 #[test]

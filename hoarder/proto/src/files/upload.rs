@@ -7,7 +7,7 @@ use bytes::{Bytes, BytesMut};
 use crdt::Dot;
 use futures::future::{Either, select};
 use futures::stream::FuturesOrdered;
-use futures::{Stream, StreamExt as _, TryStreamExt as _};
+use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use kvdb_db::Op;
 use sha2::{Digest as _, Sha256};
 
@@ -15,7 +15,7 @@ use super::head::Head;
 use super::inventory::{Inventory, Stored};
 use super::layout::{CHUNK_BYTES, Checksum, ChunkName, MAX_FILE_BYTES, checksum};
 use super::read::{Chunks, is_intact};
-use super::remove::{check, replace};
+use super::remove::{BATCH_OPS, check, replace};
 use super::{FileError, FileKey, FileStore, UploadId};
 
 /// The chunks that an upload writes at once, so that they share commits.
@@ -114,8 +114,8 @@ pub async fn put<S: FileStore>(
         }
     }
     upload.write_chunks(source, put.length).await?;
-    let now = Inventory::read(store, file).await?;
-    let uploaded = upload.finish(&now, seen.finished()).await?;
+    let replaced = seen.finished();
+    let uploaded = upload.finish(&replaced).await?;
     Ok(Uploaded {
         resumed,
         ..uploaded
@@ -263,47 +263,106 @@ impl<'a, S: FileStore> Upload<'a, S> {
         Ok(Some(bytes))
     }
 
-    /// Writes the head, and deletes the `replaced` versions. `now` is a snapshot from after the last chunk.
-    pub(super) async fn finish(
-        self,
-        now: &Inventory,
-        replaced: Vec<UploadId>,
-    ) -> Result<Uploaded, S::Error> {
-        let head = Head {
+    fn head(&self) -> Head {
+        Head {
             length: self.length,
-            sha256: self.hasher.finalize().into(),
-            checksums: self.checksums,
-        };
-        let key = self.file.head(self.id);
-        let value = head.encode();
-        let nothing = Stored::default();
-        let stored = now.uploads.get(&self.id).unwrap_or(&nothing);
-        let taken = || FileError::UploadTaken(self.file.key().clone());
-        if !stored.has_chunks_of(&head) {
-            return Err(taken().into());
+            sha256: self.hasher.clone().finalize().into(),
+            checksums: self.checksums.clone(),
         }
-        let dot = if stored.finish.is_some() {
-            // The retry of a resumed put finds its own head. Any other version is concurrent with that, and must stay.
-            let earlier = self.store.get(&key).await?;
-            let earlier = earlier.filter(|entry| entry.value == value);
-            let earlier = earlier.ok_or_else(taken)?;
-            self.store.confirm(self.file).await?;
-            Some(earlier.dot)
-        } else {
-            // A removal begins with the lowest chunk that it has listed, which is one of these.
-            let first = head.chunks().take(CHUNKS_IN_FLIGHT);
-            let first = first.map(|name| check(self.file.chunk(self.id, name)).if_expiry(None));
-            let mut ops: Vec<_> = first.collect();
-            ops.push(Op::put(key, value).if_absent());
-            replace(self.store, now, ops, &replaced).await?
-        };
-        Ok(Uploaded {
+    }
+
+    fn describe(&self, dot: Option<Dot>) -> Uploaded {
+        Uploaded {
             id: self.id.to_string(),
-            length: head.length,
-            sha256: head.sha256,
+            length: self.length,
+            sha256: self.hasher.clone().finalize().into(),
             resumed: 0,
             dot,
-        })
+        }
+    }
+
+    fn taken(&self) -> FileError {
+        FileError::UploadTaken(self.file.key().clone())
+    }
+
+    /// The ops that write the head. `now` is a snapshot from after the last chunk.
+    pub(super) fn head_ops(&self, now: &Inventory) -> Result<Vec<Op>, FileError> {
+        let head = self.head();
+        let nothing = Stored::default();
+        let stored = now.uploads.get(&self.id).unwrap_or(&nothing);
+        if !stored.has_chunks_of(&head) {
+            return Err(self.taken());
+        }
+        let put = Op::put(self.file.head(self.id), head.encode());
+        // A removal begins with the lowest chunk that it has listed, which is one of these.
+        let first = head.chunks().take(CHUNKS_IN_FLIGHT);
+        let first = first.map(|name| check(self.file.chunk(self.id, name)).if_expiry(None));
+        let mut ops: Vec<_> = first.collect();
+        ops.push(put.if_absent());
+        Ok(ops)
+    }
+
+    /// Writes the head, and deletes the `replaced` versions.
+    async fn finish(&self, replaced: &[UploadId]) -> Result<Uploaded, S::Error> {
+        let now = Inventory::read(self.store, self.file).await?;
+        let ops = self.head_ops(&now)?;
+        if !now.finished().contains(&self.id) {
+            match replace(self.store, &now, ops, replaced).await {
+                Err(error) if S::is_condition_failure(&error) => {}
+                written => return Ok(self.describe(written?)),
+            }
+        }
+        // Another call has finished or removed this upload.
+        let Some(earlier) = self.store.get(&self.file.head(self.id)).await? else {
+            return Err(self.taken().into());
+        };
+        let winner = Head::decode(&earlier.value).ok_or_else(|| self.taken())?;
+        if winner != self.head() {
+            return Box::pin(self.finish_as_copy(&winner, replaced)).await;
+        }
+        // The retry of a resumed put finds its own head. Any other version is concurrent with that, and must stay.
+        self.store.confirm(self.file).await?;
+        Ok(self.describe(Some(earlier.dot)))
+    }
+
+    /// Moves the chunks to a new upload, because a source with the same start has finished this one with the head `winner`.
+    async fn finish_as_copy(
+        &self,
+        winner: &Head,
+        replaced: &[UploadId],
+    ) -> Result<Uploaded, S::Error> {
+        self.store.admit(self.file, self.length).await?;
+        let source = pin!(stream::try_unfold(0, |index| self.chunk_at(index)));
+        let mut copy = Self::begin(self.store, self.file);
+        copy.write_chunks(source, Some(self.length)).await?;
+        let now = Inventory::read(self.store, self.file).await?;
+        let ops = copy.head_ops(&now)?;
+        let dot = replace(self.store, &now, ops, replaced).await?;
+        let mut surplus = Vec::new();
+        for name in self.head().chunks() {
+            if winner.chunk(name.index) != Some(name) {
+                surplus.push(Op::delete(self.file.chunk(self.id, name)));
+            }
+        }
+        for batch in surplus.chunks(BATCH_OPS) {
+            let deleted = self.store.write(batch.to_vec()).await;
+            deleted.map_err(S::after_head)?;
+        }
+        Ok(copy.describe(dot))
+    }
+
+    /// One step of the stream of its stored chunks.
+    async fn chunk_at(&self, index: usize) -> Result<Option<(Bytes, usize)>, S::Error> {
+        let Some(checksum) = self.checksums.get(index).copied() else {
+            return Ok(None);
+        };
+        let name = ChunkName { index, checksum };
+        let entry = self.store.get(&self.file.chunk(self.id, name)).await?;
+        let bytes = entry.ok_or_else(|| self.taken())?.value;
+        if !is_intact(self.store, name, &bytes).await? {
+            return Err(self.taken().into());
+        }
+        Ok(Some((bytes, index + 1)))
     }
 }
 

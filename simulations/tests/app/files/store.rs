@@ -12,7 +12,7 @@ use futures::stream::{self, LocalBoxStream, StreamExt as _};
 use hoarder_proto::internal::files::{FileKey, FileStore, Owner, Scan};
 use kvdb_db::internal::write_op_of;
 use kvdb_proto::PeerId;
-use simulations::app::{Db as _, Entry, Node, Op, Result};
+use simulations::app::{Db as _, DbError, Entry, ErrorKind, Node, Op, Result};
 
 use super::Shortcut;
 use super::ledger::{Ledger, Mark};
@@ -204,6 +204,11 @@ impl FileStore for Store {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> impl Future<Output = Result<T>> {
         ready(Ok(work()))
+    }
+
+    fn is_condition_failure(error: &Self::Error) -> bool {
+        let kind = error.downcast_ref::<DbError>().map(DbError::kind);
+        kind == Some(ErrorKind::ConditionFailed)
     }
 
     fn before_head(error: Self::Error) -> Self::Error {
