@@ -146,10 +146,11 @@ impl Undone {
     #[doc(hidden, alias = "internal")]
     pub fn record_file(&mut self, lost: &LostFile, restored: Restored) {
         let key = lost.file.key().clone();
-        self.other_values
-            .extend(lost.has_other_versions.then(|| key.clone()));
+        if lost.has_other_versions || restored == Restored::WrittenInPart {
+            self.other_values.push(key.clone());
+        }
         match restored {
-            Restored::Written => self.restored += 1,
+            Restored::Written | Restored::WrittenInPart => self.restored += 1,
             Restored::Unchanged => self.unchanged += 1,
             Restored::HasVersion => self.skip(key, SkipReason::HasValue),
             Restored::Changed => self.skip(key, SkipReason::Changed),

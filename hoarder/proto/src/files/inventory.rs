@@ -202,7 +202,8 @@ impl Inventory {
                 });
             }
         }
-        versions.sort_by_key(|version| Reverse(version.finish));
+        // An undo writes several heads at once, and gives the lowest id to the latest.
+        versions.sort_by_key(|version| (Reverse(version.finish), version.id));
         Ok(Some(versions))
     }
 

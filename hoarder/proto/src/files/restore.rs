@@ -1,4 +1,4 @@
-//! Undo for files. It is a put whose source is the trash, so the restored version has a new id and its own chunks.
+//! Undo for files. It is a put whose source is the trash, so each restored version has a new id and its own chunks.
 
 use std::cmp::Reverse;
 use std::pin::pin;
@@ -9,7 +9,7 @@ use futures::stream;
 use kvdb_proto::internal::trash::{TrashedValue, UndoChoice};
 
 use super::head::Head;
-use super::inventory::Inventory;
+use super::inventory::{Inventory, Whole};
 use super::layout::{ChunkName, Part};
 use super::read::is_intact;
 use super::remove::replace;
@@ -28,9 +28,9 @@ pub trait TrashStore: FileStore {
 pub struct LostFile {
     /// The file.
     pub file: FileKey,
-    /// The heads that were lost together, latest first. The first whole one is the version that readers had.
+    /// The heads that were lost together, latest first.
     pub heads: Vec<TrashedValue>,
-    /// The file has lost a different version with or after that one.
+    /// The file has lost a different version after those.
     pub has_other_versions: bool,
 }
 
@@ -45,10 +45,10 @@ impl LostFile {
         }
         let best = best?.clone();
         let differs = |other: &TrashedValue| other.value.is_none() || other.value != best.value;
-        let mut others = heads.iter().filter(|other| best.passes_over(other));
+        let mut others = heads.iter().filter(|other| other.revision > best.revision);
         let has_other_versions = others.any(differs);
         heads.retain(|head| head.revision == best.revision);
-        heads.sort_by_key(|head| Reverse((head.stamp, head.dot)));
+        heads.sort_by_key(|head| (Reverse((head.stamp, head.dot)), head.key.clone()));
         Some(Self {
             file,
             heads,
@@ -60,19 +60,21 @@ impl LostFile {
 /// What an undo has done with a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Restored {
-    /// It has put the version back.
+    /// It has put the versions back.
     Written,
+    /// It has put back only some of the versions, because the trash lacks a part of the others.
+    WrittenInPart,
     /// The file already had that content.
     Unchanged,
     /// The file has another version.
     HasVersion,
     /// The file got a version during the undo.
     Changed,
-    /// The trash lacks a part of the version.
+    /// The trash lacks a part of every version.
     NotWhole,
 }
 
-/// Puts a lost version back if the file has none, or with `overwrite` in place of those that it has now.
+/// Puts the lost versions back if the file has none, or with `overwrite` in place of those that it has now.
 pub async fn restore<S: TrashStore>(
     store: &S,
     lost: &LostFile,
@@ -81,21 +83,69 @@ pub async fn restore<S: TrashStore>(
     let file = &lost.file;
     let mut seen = Inventory::read(store, file).await?;
     let versions = seen.versions(store).await?;
+    let mut sources = Vec::new();
     for candidate in &lost.heads {
-        let Some(source) = LostVersion::load(store, file, candidate).await? else {
-            continue;
-        };
-        match versions.first() {
-            Some(current) if current.head == source.head && !current.expires => {
-                store.confirm(file).await?;
-                return Ok(Restored::Unchanged);
-            }
-            Some(_) if !overwrite => return Ok(Restored::HasVersion),
-            _ if source.is_whole().await? => return source.put(seen.finished()).await,
-            _ => {}
+        sources.extend(LostVersion::load(store, file, candidate).await?);
+    }
+    if sources.is_empty() {
+        return Ok(Restored::NotWhole);
+    }
+    if starts_with(&versions, &sources) {
+        store.confirm(file).await?;
+        return Ok(Restored::Unchanged);
+    }
+    if !versions.is_empty() && !overwrite {
+        return Ok(Restored::HasVersion);
+    }
+    let mut whole = Vec::new();
+    for source in sources {
+        if source.is_whole().await? {
+            whole.push(source);
         }
     }
-    Ok(Restored::NotWhole)
+    if whole.is_empty() {
+        return Ok(Restored::NotWhole);
+    }
+    let replaced = seen.finished();
+    Ok(match put_back(store, file, &whole, &replaced).await? {
+        Restored::Written if whole.len() < lost.heads.len() => Restored::WrittenInPart,
+        restored => restored,
+    })
+}
+
+/// Whether the file's latest versions have the contents of the lost ones, without an expiry.
+fn starts_with<S>(versions: &[Whole], lost: &[LostVersion<'_, S>]) -> bool {
+    let mut pairs = versions.iter().zip(lost);
+    versions.len() >= lost.len()
+        && pairs.all(|(version, lost)| version.head == lost.head && !version.expires)
+}
+
+/// Writes all heads in one batch, so that no reader sees an earlier version alone. `sources` has the latest first.
+async fn put_back<S: TrashStore>(
+    store: &S,
+    file: &FileKey,
+    sources: &[LostVersion<'_, S>],
+    replaced: &[UploadId],
+) -> Result<Restored, S::Error> {
+    let bytes: u64 = sources.iter().map(|source| source.head.length).sum();
+    store.admit(file, bytes).await?;
+    let mut uploads: Vec<_> = sources.iter().map(|_| Upload::begin(store, file)).collect();
+    uploads.sort_by_key(|upload| upload.id);
+    for (source, upload) in sources.iter().zip(&mut uploads) {
+        source.copy_to(upload).await?;
+    }
+    let now = Inventory::read(store, file).await?;
+    if now.finished().iter().any(|id| !replaced.contains(id)) {
+        let ids: Vec<_> = uploads.iter().map(|upload| upload.id).collect();
+        replace(store, &now, Vec::new(), &ids).await?;
+        return Ok(Restored::Changed);
+    }
+    let mut ops = Vec::new();
+    for upload in &uploads {
+        ops.extend(upload.head_ops(&now)?);
+    }
+    replace(store, &now, ops, replaced).await?;
+    Ok(Restored::Written)
 }
 
 struct LostVersion<'a, S> {
@@ -159,18 +209,8 @@ impl<'a, S: TrashStore> LostVersion<'a, S> {
         }
     }
 
-    async fn put(&self, seen: Vec<UploadId>) -> Result<Restored, S::Error> {
-        self.store.admit(self.file, self.head.length).await?;
+    async fn copy_to(&self, upload: &mut Upload<'_, S>) -> Result<(), S::Error> {
         let source = pin!(stream::try_unfold(0, |index| self.chunk_at(index)));
-        let mut upload = Upload::begin(self.store, self.file);
-        upload.write_chunks(source, Some(self.head.length)).await?;
-        let now = Inventory::read(self.store, self.file).await?;
-        if now.finished().iter().any(|id| !seen.contains(id)) {
-            replace(self.store, &now, Vec::new(), &[upload.id]).await?;
-            return Ok(Restored::Changed);
-        }
-        let ops = upload.head_ops(&now)?;
-        replace(self.store, &now, ops, &seen).await?;
-        Ok(Restored::Written)
+        upload.write_chunks(source, Some(self.head.length)).await
     }
 }

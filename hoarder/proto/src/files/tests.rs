@@ -498,3 +498,24 @@ fn retry_adopts_a_short_last_chunk_only_at_the_announced_length() {
         assert!(store.has("/a", &bytes) && store.info().unfinished.is_empty());
     }
 }
+
+#[test]
+fn undo_restores_concurrent_versions_in_their_order() {
+    let store = Memory::new();
+    let both = [[1, 2, 3], [4, 5, 6]];
+    let overlapping = || drop(store.put("/a", &content(both[1])));
+    store
+        .put_around(None, &content(both[0]), overlapping)
+        .unwrap();
+    // The second removal loses heads that were written together.
+    for _ in 0..2 {
+        store.remove(Removal::Versions);
+        assert_eq!(store.undo(false), Some(Restored::Written));
+        assert!(store.has_versions(&both));
+        assert_eq!(store.undo(false), Some(Restored::Unchanged));
+    }
+    store.remove(Removal::Versions);
+    store.state.borrow_mut().trash.pop();
+    assert_eq!(store.undo(false), Some(Restored::WrittenInPart));
+    assert!(store.has_versions(&both[..1]));
+}
