@@ -464,3 +464,20 @@ fn upload_stays_own_after_a_kill_but_not_after_a_restore() {
     assert!(code == 1 && line.contains("needs --force"), "{line}");
     assert!(listing().contains("\tunfinished-elsewhere\t"));
 }
+
+#[test]
+fn undo_repairs_a_file_that_has_lost_a_chunk() {
+    let (_process, url) = start_with("KVDB_STORE_TRASH", "true");
+    let run = |args: &[&str]| String::from_utf8(stdout(kvdb(&url, args, b""))).unwrap();
+    let bytes = content(3 * CHUNK);
+    send(&url, "PUT", FILE, &[], &bytes);
+    let keys = run(&["ls", "/a"]);
+    let chunk = keys.lines().nth(2).unwrap();
+    for undo in [&["undo", "/a"][..], &["undo", "-r", "/", "--since", "1h"]] {
+        run(&["rm", chunk]);
+        let (_, line) = failed(&kvdb(&url, &["file", "get", "/a", "-"], b""));
+        assert!(line.contains("`kvdb undo /a`"), "{line}");
+        assert_eq!(run(undo), "restored=1 unchanged=0 skipped=0\n");
+        assert!(send(&url, "GET", FILE, &[], b"").body == bytes);
+    }
+}

@@ -150,6 +150,7 @@ impl Undone {
             self.other_values.push(key.clone());
         }
         match restored {
+            Restored::NothingLost => {}
             Restored::Written | Restored::WrittenInPart => self.restored += 1,
             Restored::Unchanged => self.unchanged += 1,
             Restored::HasVersion => self.skip(key, SkipReason::HasValue),
@@ -293,7 +294,8 @@ impl Handle<'_> {
             let mut page = planned.map_err(|_| ReadError::Closed)??;
             if let Some(file) = file {
                 page.next = Some(file.end());
-                page.file = LostFile::choose(file.clone(), lost_heads(&copy, &file).await?, choice);
+                let heads = lost_heads(&copy, &file).await?;
+                page.file = Some(LostFile::choose(file, heads, choice));
             }
             if let Some(head) = page.file.as_ref().and_then(|lost| lost.heads.first()) {
                 let head = copy.choose_from_trash(head.key.clone().into(), choice, None, 1);

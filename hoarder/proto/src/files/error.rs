@@ -42,7 +42,7 @@ pub enum FileError {
     NoVersion(Key, UploadId),
     #[error(
         "file {0} is incomplete: some of its keys were deleted or overwritten, or have not reached this node; \
-         try another node, or put the file again"
+         on a node with a trash, `kvdb undo {0}` can repair it; otherwise try another node, or put the file again"
     )]
     Incomplete(Key),
     #[error("file {0} was replaced or removed during the call; retry")]

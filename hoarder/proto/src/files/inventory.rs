@@ -84,11 +84,19 @@ pub(super) struct Stored {
 }
 
 impl Stored {
+    fn has_chunk(&self, head: &Head, name: ChunkName) -> bool {
+        let length = self.chunks.get(&name).copied().map(u64::from);
+        length == Some(head.chunk_length(name.index))
+    }
+
     pub(super) fn has_chunks_of(&self, head: &Head) -> bool {
-        head.chunks().all(|name| {
-            let length = self.chunks.get(&name).copied().map(u64::from);
-            length == Some(head.chunk_length(name.index))
-        })
+        head.chunks().all(|name| self.has_chunk(head, name))
+    }
+
+    pub(super) fn missing_chunks(&self, head: &Head) -> Vec<ChunkName> {
+        head.chunks()
+            .filter(|name| !self.has_chunk(head, *name))
+            .collect()
     }
 }
 

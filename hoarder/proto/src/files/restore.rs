@@ -1,4 +1,5 @@
-//! Undo for files. It is a put whose source is the trash, so each restored version has a new id and its own chunks.
+//! Undo for files. It is a put whose source is the trash, so each restored version has a new id and its own chunks. A damaged
+//! version only gets its missing chunks back.
 
 use std::cmp::Reverse;
 use std::pin::pin;
@@ -6,6 +7,7 @@ use std::pin::pin;
 use bytes::Bytes;
 use crdt::Key;
 use futures::stream;
+use kvdb_db::Op;
 use kvdb_proto::internal::trash::{TrashedValue, UndoChoice};
 
 use super::head::Head;
@@ -28,39 +30,47 @@ pub trait TrashStore: FileStore {
 pub struct LostFile {
     /// The file.
     pub file: FileKey,
-    /// The heads that were lost together, latest first.
+    /// The heads that were lost together, latest first. Without any, the undo can only repair the file.
     pub heads: Vec<TrashedValue>,
     /// The file has lost a different version after those.
     pub has_other_versions: bool,
 }
 
 impl LostFile {
-    /// Chooses among a file's lost heads as among a key's lost values. Chunks without a lost head are never restored.
-    pub fn choose(file: FileKey, mut heads: Vec<TrashedValue>, choice: UndoChoice) -> Option<Self> {
+    /// Chooses among a file's lost heads as among a key's lost values.
+    pub fn choose(file: FileKey, mut heads: Vec<TrashedValue>, choice: UndoChoice) -> Self {
         let mut best = None;
         for head in &heads {
             if choice.prefers(head, best) {
                 best = Some(head);
             }
         }
-        let best = best?.clone();
+        let Some(best) = best.cloned() else {
+            return Self {
+                file,
+                heads: Vec::new(),
+                has_other_versions: false,
+            };
+        };
         let differs = |other: &TrashedValue| other.value.is_none() || other.value != best.value;
         let mut others = heads.iter().filter(|other| other.revision > best.revision);
         let has_other_versions = others.any(differs);
         heads.retain(|head| head.revision == best.revision);
         heads.sort_by_key(|head| (Reverse((head.stamp, head.dot)), head.key.clone()));
-        Some(Self {
+        Self {
             file,
             heads,
             has_other_versions,
-        })
+        }
     }
 }
 
 /// What an undo has done with a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Restored {
-    /// It has put the versions back.
+    /// The file has lost no version, and has no damaged one.
+    NothingLost,
+    /// It has put the versions back, or repaired one.
     Written,
     /// It has put back only some of the versions, because the trash lacks a part of the others.
     WrittenInPart,
@@ -74,7 +84,8 @@ pub enum Restored {
     NotWhole,
 }
 
-/// Puts the lost versions back if the file has none, or with `overwrite` in place of those that it has now.
+/// Puts the lost versions back if the file has none, or with `overwrite` in place of those that it has now. Unless it replaces them
+/// in that way, it first tries to repair the damaged ones, and stops if that succeeds.
 pub async fn restore<S: TrashStore>(
     store: &S,
     lost: &LostFile,
@@ -83,6 +94,12 @@ pub async fn restore<S: TrashStore>(
     let file = &lost.file;
     let mut seen = Inventory::read(store, file).await?;
     let versions = seen.versions(store).await?;
+    if lost.heads.is_empty() || !overwrite {
+        let repaired = repair(store, &seen).await?;
+        if lost.heads.is_empty() || repaired == Restored::Written {
+            return Ok(repaired);
+        }
+    }
     let mut sources = Vec::new();
     for candidate in &lost.heads {
         sources.extend(LostVersion::load(store, file, candidate).await?);
@@ -99,7 +116,8 @@ pub async fn restore<S: TrashStore>(
     }
     let mut whole = Vec::new();
     for source in sources {
-        if source.is_whole().await? {
+        let names: Vec<_> = source.head.chunks().collect();
+        if source.has_chunks(&names).await? {
             whole.push(source);
         }
     }
@@ -111,6 +129,38 @@ pub async fn restore<S: TrashStore>(
         Restored::Written if whole.len() < lost.heads.len() => Restored::WrittenInPart,
         restored => restored,
     })
+}
+
+/// Writes the missing chunks of each version whose head is in place, if the trash has all of them.
+async fn repair<S: TrashStore>(store: &S, seen: &Inventory) -> Result<Restored, S::Error> {
+    let file = &seen.file;
+    let mut outcome = Restored::NothingLost;
+    for (id, stored) in &seen.uploads {
+        if stored.finish.is_none() {
+            continue;
+        }
+        let entry = store.get(&file.head(*id)).await?;
+        let Some(head) = entry.and_then(|entry| Head::decode(&entry.value)) else {
+            continue;
+        };
+        let missing = stored.missing_chunks(&head);
+        if missing.is_empty() {
+            continue;
+        }
+        let version = LostVersion {
+            store,
+            file,
+            id: *id,
+            head,
+        };
+        if version.has_chunks(&missing).await? {
+            version.rewrite(&missing).await?;
+            outcome = Restored::Written;
+        } else if outcome == Restored::NothingLost {
+            outcome = Restored::NotWhole;
+        }
+    }
+    Ok(outcome)
 }
 
 /// Whether the file's latest versions have the contents of the lost ones, without an expiry.
@@ -188,10 +238,9 @@ impl<'a, S: TrashStore> LostVersion<'a, S> {
         Ok(None)
     }
 
-    async fn is_whole(&self) -> Result<bool, S::Error> {
-        let names: Vec<_> = self.head.chunks().collect();
+    async fn has_chunks(&self, names: &[ChunkName]) -> Result<bool, S::Error> {
         for name in names {
-            if self.chunk(name).await?.is_none() {
+            if self.chunk(*name).await?.is_none() {
                 return Ok(false);
             }
         }
@@ -203,10 +252,22 @@ impl<'a, S: TrashStore> LostVersion<'a, S> {
         let Some(name) = self.head.chunk(index) else {
             return Ok(None);
         };
-        match self.chunk(name).await? {
-            Some(bytes) => Ok(Some((bytes, index + 1))),
-            None => Err(FileError::Incomplete(self.file.key().clone()).into()),
+        let bytes = self.chunk(name).await?.ok_or_else(|| self.incomplete())?;
+        Ok(Some((bytes, index + 1)))
+    }
+
+    fn incomplete(&self) -> FileError {
+        FileError::Incomplete(self.file.key().clone())
+    }
+
+    /// Writes chunks back to their own keys.
+    async fn rewrite(&self, names: &[ChunkName]) -> Result<(), S::Error> {
+        for name in names {
+            let bytes = self.chunk(*name).await?.ok_or_else(|| self.incomplete())?;
+            let put = Op::put(self.file.chunk(self.id, *name), bytes);
+            self.store.write(vec![put]).await?;
         }
+        Ok(())
     }
 
     async fn copy_to(&self, upload: &mut Upload<'_, S>) -> Result<(), S::Error> {

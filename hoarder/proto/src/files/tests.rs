@@ -234,11 +234,11 @@ impl Memory {
         self.state.borrow().rows.keys().cloned().collect()
     }
 
-    fn undo(&self, overwrite: bool) -> Option<Restored> {
+    fn undo(&self, overwrite: bool) -> Restored {
         let mut heads = self.state.borrow().trash.clone();
         heads.retain(|lost| FileKey::of_head(&lost.key).is_some());
-        let lost = LostFile::choose(file("/a"), heads, UndoChoice::Last)?;
-        Some(run(restore(self, &lost, overwrite)).unwrap())
+        let lost = LostFile::choose(file("/a"), heads, UndoChoice::Last);
+        run(restore(self, &lost, overwrite)).unwrap()
     }
 }
 
@@ -402,18 +402,18 @@ fn undo_restores_only_whole_versions() {
     let bytes = content([1, 2, 3]);
     store.interrupt(&bytes);
     store.remove(Removal::OwnUnfinished);
-    assert_eq!(store.undo(false), None);
+    assert_eq!(store.undo(false), Restored::NothingLost);
     store.put("/a", &bytes);
     store.put("/a", b"new");
-    assert_eq!(store.undo(false), Some(Restored::HasVersion));
-    assert_eq!(store.undo(true), Some(Restored::Written));
+    assert_eq!(store.undo(false), Restored::HasVersion);
+    assert_eq!(store.undo(true), Restored::Written);
     assert!(store.has("/a", &bytes) && store.info().versions.len() == 1);
     store.remove(Removal::Versions);
-    assert_eq!(store.undo(false), Some(Restored::Written));
-    assert_eq!(store.undo(false), Some(Restored::Unchanged));
+    assert_eq!(store.undo(false), Restored::Written);
+    assert_eq!(store.undo(false), Restored::Unchanged);
     store.remove(Removal::Versions);
     store.state.borrow_mut().trash.pop();
-    assert_eq!(store.undo(false), Some(Restored::NotWhole));
+    assert_eq!(store.undo(false), Restored::NotWhole);
     assert_eq!(store.keys(), []);
 }
 
@@ -510,12 +510,33 @@ fn undo_restores_concurrent_versions_in_their_order() {
     // The second removal loses heads that were written together.
     for _ in 0..2 {
         store.remove(Removal::Versions);
-        assert_eq!(store.undo(false), Some(Restored::Written));
+        assert_eq!(store.undo(false), Restored::Written);
         assert!(store.has_versions(&both));
-        assert_eq!(store.undo(false), Some(Restored::Unchanged));
+        assert_eq!(store.undo(false), Restored::Unchanged);
     }
     store.remove(Removal::Versions);
     store.state.borrow_mut().trash.pop();
-    assert_eq!(store.undo(false), Some(Restored::WrittenInPart));
+    assert_eq!(store.undo(false), Restored::WrittenInPart);
     assert!(store.has_versions(&both[..1]));
+}
+
+#[test]
+fn undo_repairs_a_damaged_version_instead_of_restoring_an_earlier_one() {
+    let store = Memory::new();
+    store.put("/a", b"earlier");
+    store.put("/a", &content([1, 2, 3]));
+    let keys = store.keys();
+    let damage = || {
+        let deletes = keys[1..3].iter().cloned().map(Op::delete);
+        run(store.write(deletes.collect())).unwrap();
+    };
+    damage();
+    assert_eq!(store.undo(false), Restored::Written);
+    assert!(store.has("/a", &content([1, 2, 3])) && store.keys() == keys);
+
+    store.state.borrow_mut().trash.clear();
+    damage();
+    store.state.borrow_mut().trash.pop();
+    assert_eq!(store.undo(false), Restored::NotWhole);
+    assert_eq!(store.keys().len(), 2);
 }
