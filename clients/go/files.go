@@ -25,7 +25,7 @@ type UnfinishedUpload struct {
 	Stored int64
 	// Modified is when its latest key was written, by the writer's clock.
 	Modified time.Time
-	// Own means that it began on the server, or on any member if the server is one.
+	// Own means that it began on the server, or with a quorum on any member if the server is one.
 	Own bool
 	// Damaged means that it was finished, but some of its keys were deleted or overwritten.
 	Damaged bool

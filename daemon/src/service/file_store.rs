@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use futures::stream::{BoxStream, StreamExt as _};
 use hoarder::internal::files::{
-    CHUNKS_REMAIN, FileError, FileKey, FileStore, MAX_FILE_BYTES, MAX_FILE_KEY_BYTES, Owner, Scan,
-    TrashStore, UPLOAD_STOPPED,
+    CHUNKS_REMAIN, FileError, FileKey, FileStore, MAX_FILE_BYTES, MAX_FILE_KEY_BYTES, Scan,
+    TrashStore, UPLOAD_STOPPED, Uploader,
 };
 use hoarder::read::{ReadFailure, Reader};
 use kvdb::internal::trash::TrashedValue;
@@ -28,6 +28,7 @@ pub(super) struct CallerFiles {
     reads: ReadOptions,
     durability: Option<Durability>,
     attempt: bool,
+    uploader: Uploader,
 }
 
 impl CallerFiles {
@@ -38,24 +39,29 @@ impl CallerFiles {
             reads: read.options.clone(),
             durability: None,
             attempt: false,
+            uploader: read.caller.unauthenticated().databases().uploader(),
         }
     }
 
-    pub(super) fn writing(write: &Write<'_>) -> Self {
-        // A write that needs no quorum must not wait for one to read.
-        let is_local = matches!(write.durability, Some(Durability::Local));
+    pub(super) async fn writing(write: &Write<'_>, file: &FileKey) -> Result<Self, Problem> {
+        let service = write.caller.unauthenticated();
+        let options = write.options(service)?;
+        let database = service.database(&write.database);
+        let uploader = Box::pin(database.uploader(file, options)).await;
+        let uploader = uploader.map_err(|error| service.problem(&write.database, error))?;
         let reads = ReadOptions {
             deadline: write.deadline,
-            stale: write.attempt || is_local,
+            stale: uploader.reads_stale(),
             ..ReadOptions::default()
         };
-        Self {
+        Ok(Self {
             caller: write.caller.clone(),
             database: write.database.clone(),
             reads,
             durability: write.durability,
             attempt: write.attempt,
-        }
+            uploader,
+        })
     }
 
     fn service(&self) -> &Service {
@@ -92,8 +98,8 @@ impl FileStore for CallerFiles {
     type Error = Problem;
     type Entries = BoxStream<'static, Result<Entry, Problem>>;
 
-    fn owner(&self) -> Owner {
-        self.service().databases().upload_owner()
+    fn uploader(&self) -> Uploader {
+        self.uploader
     }
 
     fn random(&self) -> u64 {

@@ -45,7 +45,7 @@ impl Write<'_> {
     async fn files(&self, file: &FileKey) -> Result<CallerFiles, Problem> {
         let caller = self.caller.after_first_sync(self.deadline).await?;
         caller.authorize_in(Scope::Write, &self.database, Target::Prefix(&file.prefix()))?;
-        Ok(CallerFiles::writing(self))
+        CallerFiles::writing(self, file).await
     }
 
     /// Refuses a file that cannot be stored, or lists the uploads that can resume.

@@ -152,8 +152,11 @@ pub(crate) async fn undo(write: &Write<'_>, undo: &Undo) -> Result<api::UndoPage
     if let Some(lost) = page.file.as_ref().filter(|_| failure.is_none()) {
         // The file's own listings need slots.
         drop(slot);
-        let store = CallerFiles::writing(write);
-        match Box::pin(restore(&store, lost, undo.overwrite)).await {
+        let restored = Box::pin(async {
+            let store = CallerFiles::writing(write, &lost.file).await?;
+            restore(&store, lost, undo.overwrite).await
+        });
+        match restored.await {
             Ok(restored) => page.undone.record_file(lost, restored),
             Err(problem) => failure = Some(problem),
         }

@@ -6,7 +6,7 @@ use std::process::{Output, Stdio};
 
 use daemon::testing::Cluster;
 use harness::http;
-use kvdb_client::{Client, Key, Prefix, ReadOptions, WriteOptions};
+use kvdb_client::{Client, Durability, Key, Prefix, ReadOptions, WriteOptions};
 use serde_json::{Value, json};
 
 use crate::support::{Mode, TestNode, command, failed, in_both_modes, kvdb, send, until};
@@ -381,7 +381,7 @@ fn offline_peers_keep_both_versions() {
     let read = ReadOptions::default();
     cluster.cut(&[0], &[1]).unwrap();
     let write = WriteOptions {
-        durability: Some(kvdb_client::Durability::Local),
+        durability: Some(Durability::Local),
         ..WriteOptions::default()
     };
     let first = peers[0].put_file_from(&key, &b"first"[..], &write).unwrap();
@@ -479,5 +479,31 @@ fn undo_repairs_a_file_that_has_lost_a_chunk() {
         assert!(line.contains("`kvdb undo /a`"), "{line}");
         assert_eq!(run(undo), "restored=1 unchanged=0 skipped=0\n");
         assert!(send(&url, "GET", FILE, &[], b"").body == bytes);
+    }
+}
+
+#[test]
+fn lone_member_stores_and_removes_a_file_without_a_quorum() {
+    let mut cluster = Cluster::start(3).unwrap();
+    cluster.database("d").unwrap();
+    let member = cluster.database_on(0, "d").unwrap();
+    cluster.kill(1).unwrap();
+    cluster.kill(2).unwrap();
+    let key = Key::parse("/a").unwrap();
+    let read = ReadOptions {
+        stale: true,
+        ..ReadOptions::default()
+    };
+    for durability in [Durability::Local, Durability::Prefer(2)] {
+        let write = WriteOptions {
+            durability: Some(durability),
+            deadline: Some(std::time::Duration::from_secs(1)),
+            ..WriteOptions::default()
+        };
+        let put = || member.put_file_from(&key, &b"alone"[..], &write);
+        until(put, Result::is_ok).unwrap();
+        let reader = member.open_file(&key, None, &read).unwrap();
+        assert_eq!(std::io::read_to_string(reader).unwrap(), "alone");
+        assert_eq!(member.delete_file(&key, &write).unwrap().versions, 1);
     }
 }

@@ -2,7 +2,7 @@
 
 use futures::stream::{StreamExt as _, TryStreamExt as _};
 use hoarder_proto::internal::files::{
-    CHUNKS_REMAIN, FileKey, FileStore, Owner, Scan, TrashStore, UPLOAD_STOPPED,
+    CHUNKS_REMAIN, FileKey, FileStore, Scan, TrashStore, UPLOAD_STOPPED, Uploader,
 };
 use kvdb::internal::trash::TrashedValue;
 use kvdb::{Batch, Dot, Entry, Key, Op};
@@ -11,14 +11,36 @@ use super::error::Because as _;
 use super::{Database, Error, ErrorKind, Stream};
 
 #[derive(Clone)]
-pub(super) struct EmbeddedFiles(pub(super) Database);
+pub(super) struct EmbeddedFiles {
+    database: Database,
+    uploader: Uploader,
+}
+
+impl EmbeddedFiles {
+    pub(super) fn reading(database: &Database) -> Self {
+        Self {
+            database: database.clone(),
+            uploader: database.kvdb.databases.uploader(),
+        }
+    }
+
+    pub(super) async fn writing(database: &Database, file: &FileKey) -> Result<Self, Error> {
+        let uploader = database.handle()?.uploader(file, database.writes).await?;
+        let mut database = database.clone();
+        if uploader.reads_stale() {
+            database.reads.stale = true;
+            database.reads.confirmed = false;
+        }
+        Ok(Self { database, uploader })
+    }
+}
 
 impl FileStore for EmbeddedFiles {
     type Error = Error;
     type Entries = Stream<Entry>;
 
-    fn owner(&self) -> Owner {
-        self.0.kvdb.databases.upload_owner()
+    fn uploader(&self) -> Uploader {
+        self.uploader
     }
 
     fn random(&self) -> u64 {
@@ -26,25 +48,26 @@ impl FileStore for EmbeddedFiles {
     }
 
     async fn scan(&self, scan: Scan) -> Result<Stream<Entry>, Error> {
-        let entries = self.0.reader().await?.scan(scan).await?;
+        let entries = self.database.reader().await?.scan(scan).await?;
         Ok(entries.err_into().boxed())
     }
 
     async fn get(&self, key: &Key) -> Result<Option<Entry>, Error> {
-        self.0.get(key.as_str()).await
+        self.database.get(key.as_str()).await
     }
 
     async fn write(&self, ops: Vec<Op>) -> Result<Option<Dot>, Error> {
         let batch = ops.into_iter().fold(Batch::new(), Batch::op);
-        Ok(self.0.batch(batch).await?.dot)
+        Ok(self.database.batch(batch).await?.dot)
     }
 
     async fn confirm(&self, file: &FileKey) -> Result<(), Error> {
-        Ok(self.0.handle()?.confirm_file(file, self.0.writes).await?)
+        let handle = self.database.handle()?;
+        Ok(handle.confirm_file(file, self.database.writes).await?)
     }
 
     async fn admit(&self, file: &FileKey, bytes: u64) -> Result<(), Error> {
-        Ok(self.0.handle()?.admit_file(file, bytes).await?)
+        Ok(self.database.handle()?.admit_file(file, bytes).await?)
     }
 
     async fn compute<T: Send + 'static>(
@@ -73,6 +96,6 @@ impl FileStore for EmbeddedFiles {
 
 impl TrashStore for EmbeddedFiles {
     async fn lost_values(&self, key: &Key) -> Result<Vec<TrashedValue>, Error> {
-        Ok(self.0.handle()?.lost_values(key).await?)
+        Ok(self.database.handle()?.lost_values(key).await?)
     }
 }

@@ -45,7 +45,7 @@ impl Database {
         if !before.is_file() || before.len() == 0 {
             return self.put_file_from(key, input).await;
         }
-        let store = EmbeddedFiles(self.clone());
+        let store = EmbeddedFiles::writing(self, &file).await?;
         let length = Some(before.len());
         let offers = files::prepare(&store, &file, length).await?;
         let resume = matching(&mut input, offers).await.map_err(unreadable)?;
@@ -69,7 +69,7 @@ impl Database {
         reader: impl AsyncRead + Unpin + Send,
     ) -> Result<Uploaded, Error> {
         let file = file_key(key)?;
-        let store = EmbeddedFiles(self.clone());
+        let store = EmbeddedFiles::writing(self, &file).await?;
         files::put(&store, &file, Put::default(), pieces(reader).boxed()).await
     }
 
@@ -135,7 +135,7 @@ impl Database {
         range: std::ops::Range<u64>,
     ) -> Result<Option<OpenFile>, Error> {
         let file = file_key(key)?;
-        let store = EmbeddedFiles(self.clone());
+        let store = EmbeddedFiles::reading(self);
         let (found, download) = match files::find(&store, &file, id, |_| range.clone()).await {
             Err(error) if is_absent(&error) => return Ok(None),
             opened => opened?,
@@ -152,7 +152,7 @@ impl Database {
     /// Lists the files at or below a prefix, with their versions and unfinished uploads.
     pub async fn files(&self, prefix: &str) -> Result<Stream<FileInfo>, Error> {
         let prefix = Prefix::parse(prefix)?;
-        let store = EmbeddedFiles(self.clone());
+        let store = EmbeddedFiles::reading(self);
         let first = files::list(&store, prefix.clone(), None, PAGE_FILES).await?;
         let later = stream::try_unfold(first.next, move |after| {
             let store = store.clone();
@@ -182,7 +182,8 @@ impl Database {
 
     async fn remove_file(&self, key: &str, removal: Removal) -> Result<RemovedFile, Error> {
         let file = file_key(key)?;
-        files::remove(&EmbeddedFiles(self.clone()), &file, removal).await
+        let store = EmbeddedFiles::writing(self, &file).await?;
+        files::remove(&store, &file, removal).await
     }
 }
 

@@ -101,7 +101,7 @@ impl Database {
             return Err(error);
         }
         if let Some(lost) = &page.file {
-            let store = EmbeddedFiles(self.clone());
+            let store = EmbeddedFiles::writing(self, &lost.file).await?;
             let restored = Box::pin(restore(&store, lost, undo.overwrite)).await?;
             undone.record_file(lost, restored);
         }

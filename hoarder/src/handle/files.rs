@@ -1,21 +1,22 @@
 //! What the file stores of all front ends need from a database. `hoarder_proto::files` has the rules.
 
 use futures::stream::{StreamExt as _, TryStreamExt as _};
-use hoarder_proto::internal::files::{FileError, FileKey, Owner, Scan};
+use hoarder_proto::internal::files::{FileError, FileKey, Owner, Scan, Uploader};
 use kvdb::internal::{Disks, Partitions};
 use kvdb::{After, DatabaseName, Entry, ListItem, ListOptions, Node, ReadError};
 
 use super::{CallError, Databases, Handle};
 use crate::read::{ReadFailure, ReadStream, Reader};
-use crate::{WriteOptions, new_request};
+use crate::{Durability, FleetError, ReadOptions, WriteOptions, new_request};
 
 impl Databases {
-    /// The owner of the uploads that begin at this node.
-    pub fn upload_owner(&self) -> Owner {
+    /// This node, for a call that only reads files.
+    pub fn uploader(&self) -> Uploader {
         let node = &self.copies.node;
+        let owner = Owner::node(node.peer_id(), &Disks(node).store_ids());
         match self.fleet {
-            Some(_) => Owner::FLEET,
-            None => Owner::node(node.peer_id(), &Disks(node).store_ids()),
+            Some(_) => Uploader::Quorum(owner),
+            None => Uploader::Node(owner),
         }
     }
 }
@@ -42,6 +43,46 @@ impl Reader {
 
 #[expect(clippy::missing_errors_doc, reason = "the error type lists the causes")]
 impl Handle<'_> {
+    /// This node, for a call that changes a file with these options.
+    pub async fn uploader(
+        &self,
+        file: &FileKey,
+        options: WriteOptions,
+    ) -> Result<Uploader, CallError> {
+        let uploader = self.all.uploader();
+        let (Some(fleet), Uploader::Quorum(member)) = (&self.fleet, uploader) else {
+            return Ok(uploader);
+        };
+        let name = self.synced_parts().await?.first().clone();
+        let asked = options.durability;
+        let found = fleet.look(move |controller, _| {
+            let id = controller.registry().current(&name)?.0;
+            Some((
+                controller.durability(&id, asked),
+                controller.write_quorum(&id),
+            ))
+        });
+        let (durability, quorum) = found.await?.ok_or(FleetError::NoDatabase)?;
+        let seeks_quorum = !options.attempt && durability.needed() >= quorum;
+        let reads_stale = match durability {
+            Durability::Require(_) if seeks_quorum => return Ok(uploader),
+            // Like a plain write, such a call sees all confirmed writes while a quorum is reachable.
+            Durability::Prefer(_) if seeks_quorum => {
+                let reads = ReadOptions {
+                    deadline: options.deadline / 2,
+                    ..ReadOptions::default()
+                };
+                let reader = self.reader(reads).await?;
+                Box::pin(reader.get(file.key())).await.is_err()
+            }
+            _ => true,
+        };
+        Ok(Uploader::NoQuorum {
+            member,
+            reads_stale,
+        })
+    }
+
     /// Refuses a file whose key is too short for the partitions, or if `bytes` more do not fit on this node's disk. A member without a
     /// copy leaves that to the holders.
     pub async fn admit_file(&self, file: &FileKey, bytes: u64) -> Result<(), CallError> {

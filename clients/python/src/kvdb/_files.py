@@ -19,7 +19,7 @@ class UnfinishedUpload:
 
     Attributes:
         stored: The number of bytes that are stored.
-        own: It began on the server, or on any member if the server is one.
+        own: It began on the server, or with a quorum on any member if the server is one.
         damaged: It was finished, but some of its keys were deleted or overwritten.
     """
 

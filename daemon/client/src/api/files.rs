@@ -26,7 +26,7 @@ pub struct UnfinishedUpload {
     pub id: String,
     /// When its latest key was written, in Unix ms by the writer's clock.
     pub modified_ms: u64,
-    /// It began on this node, or on any member if this node is one.
+    /// It began on this node, or with a quorum on any member if this node is one.
     pub own: bool,
     /// The bytes that are stored.
     pub stored: u64,

@@ -39,7 +39,7 @@ pub struct UnfinishedUpload {
     pub stored: u64,
     /// When its latest key was written, by the writer's clock.
     pub modified: SystemTime,
-    /// It began on this node, or on any member if this node is one.
+    /// It began on this node, or with a quorum on any member if this node is one.
     pub is_own: bool,
     /// It has a head, but some of its keys were deleted or overwritten.
     pub is_damaged: bool,
@@ -228,7 +228,7 @@ impl Inventory {
             id: id.to_string(),
             stored: stored.chunks.values().copied().map(u64::from).sum(),
             modified: time_of(stored.latest),
-            is_own: id.owner == store.owner(),
+            is_own: store.uploader().owns(*id),
             is_damaged: stored.finish.is_some(),
         });
         Ok(Some(FileInfo {

@@ -19,6 +19,7 @@ mod store;
 #[cfg(test)]
 mod tests;
 mod upload;
+mod uploader;
 
 pub use error::FileError;
 pub use inventory::{FileInfo, FilePage, FileVersion, UnfinishedUpload, list};
@@ -28,3 +29,4 @@ pub use remove::{Removal, RemovedFile, remove};
 pub use restore::{LostFile, Restored, TrashStore, restore};
 pub use store::{CHUNKS_REMAIN, FileStore, Scan, UPLOAD_STOPPED};
 pub use upload::{CHUNKS_IN_FLIGHT, Put, Resume, Uploaded, prepare, put};
+pub use uploader::Uploader;

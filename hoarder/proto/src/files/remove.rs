@@ -1,7 +1,7 @@
 //! Deletes versions and unfinished uploads.
 //!
 //! An upload's head and the removal of that unfinished upload exclude each other: the head needs the first chunks to exist, and the removal
-//! needs the head to be absent.
+//! needs the head to be absent. A member's call without a quorum has neither condition.
 
 use crdt::{Dot, Key};
 use kvdb_db::Op;
@@ -62,7 +62,7 @@ pub async fn remove<S: FileStore>(
         let is_finished = stored.finish.is_some();
         let is_selected = match removal {
             Removal::Versions => is_finished,
-            Removal::OwnUnfinished => !is_finished && id.owner == store.owner(),
+            Removal::OwnUnfinished => !is_finished && store.uploader().owns(*id),
             Removal::Unfinished => !is_finished,
             Removal::Everything => true,
         };
@@ -97,9 +97,12 @@ pub(super) async fn replace<S: FileStore>(
 ) -> Result<Option<Dot>, S::Error> {
     let file = &inventory.file;
     let mut keys = Vec::new();
+    let has_conditions = store.uploader().has_conditions();
     for (id, stored) in &inventory.uploads {
         if ids.contains(id) {
-            keys.push((None, *id));
+            if stored.finish.is_some() || has_conditions {
+                keys.push((None, *id));
+            }
             keys.extend(stored.chunks.keys().map(|name| (Some(*name), *id)));
         }
     }

@@ -4,7 +4,7 @@ use crdt::{Dot, Key, Prefix};
 use futures::Stream;
 use kvdb_db::{Entry, Op};
 
-use super::{FileError, FileKey, Owner};
+use super::{FileError, FileKey, Uploader};
 
 /// The start of an error from [`FileStore::before_head`].
 pub const UPLOAD_STOPPED: &str =
@@ -34,8 +34,8 @@ pub trait FileStore: Clone {
     /// The result of [`Self::scan`]. The rules drop it once they have what they need.
     type Entries: Stream<Item = Result<Entry, Self::Error>> + Unpin;
 
-    /// The owner of the uploads that begin here.
-    fn owner(&self) -> Owner;
+    /// The node at which the call runs.
+    fn uploader(&self) -> Uploader;
 
     /// A random number for an upload's id.
     fn random(&self) -> u64;

@@ -30,7 +30,7 @@ struct State {
 
 #[derive(Clone)]
 struct Memory {
-    owner: Owner,
+    uploader: Uploader,
     state: Rc<RefCell<State>>,
 }
 
@@ -38,8 +38,8 @@ impl FileStore for Memory {
     type Error = FileError;
     type Entries = stream::Iter<std::vec::IntoIter<Result<Entry, FileError>>>;
 
-    fn owner(&self) -> Owner {
-        self.owner
+    fn uploader(&self) -> Uploader {
+        self.uploader
     }
 
     fn random(&self) -> u64 {
@@ -141,6 +141,10 @@ fn run<T>(future: impl Future<Output = T>) -> T {
     future.now_or_never().unwrap()
 }
 
+fn random_owner() -> Owner {
+    Owner::node(PeerId::random(), &[])
+}
+
 fn file(key: &str) -> FileKey {
     FileKey::new(key.parse().unwrap()).unwrap()
 }
@@ -160,16 +164,20 @@ fn source(bytes: &[u8]) -> impl Stream<Item = Result<Bytes, FileError>> + Unpin 
 impl Memory {
     fn new() -> Self {
         Self {
-            owner: Owner::FLEET,
+            uploader: Uploader::Quorum(random_owner()),
             state: Rc::default(),
         }
     }
 
-    fn other_node(&self) -> Self {
+    fn at(&self, uploader: Uploader) -> Self {
         Self {
-            owner: Owner::node(PeerId::random(), &[]),
+            uploader,
             ..self.clone()
         }
+    }
+
+    fn other_node(&self) -> Self {
+        self.at(Uploader::Node(random_owner()))
     }
 
     fn put(&self, key: &str, bytes: &[u8]) -> Uploaded {
@@ -539,4 +547,28 @@ fn undo_repairs_a_damaged_version_instead_of_restoring_an_earlier_one() {
     store.state.borrow_mut().trash.pop();
     assert_eq!(store.undo(false), Restored::NotWhole);
     assert_eq!(store.keys().len(), 2);
+}
+
+#[test]
+fn call_without_a_quorum_has_no_conditions_and_its_own_uploads() {
+    let elsewhere = Memory::new();
+    let member = random_owner();
+    let reads_stale = true;
+    let alone = elsewhere.at(Uploader::NoQuorum {
+        member,
+        reads_stale,
+    });
+    alone.state.borrow_mut().rival = Some(Box::new(|| panic!("a write has a condition")));
+    alone.put("/a", b"v");
+    alone.interrupt(&content([1, 2, 3]));
+    elsewhere.interrupt(&content([4, 5, 6]));
+    assert_eq!(alone.remove(Removal::OwnUnfinished), [0, 1, 1]);
+    assert_eq!(alone.remove(Removal::Versions), [1, 0, 1]);
+
+    alone.state.borrow_mut().rival = None;
+    alone.interrupt(&content([1, 2, 3]));
+    assert_eq!(elsewhere.remove(Removal::OwnUnfinished), [0, 1, 1]);
+    elsewhere.interrupt(&content([4, 5, 6]));
+    let with_quorum = alone.at(Uploader::Quorum(member));
+    assert_eq!(with_quorum.remove(Removal::OwnUnfinished), [0, 2, 0]);
 }

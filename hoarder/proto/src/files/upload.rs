@@ -71,7 +71,8 @@ pub async fn prepare<S: FileStore>(
     if let Some(length) = length {
         let inventory = Inventory::read(store, file).await?;
         let mut uploads = Vec::from_iter(&inventory.uploads);
-        uploads.retain(|(id, stored)| id.owner == store.owner() && stored.finish.is_none());
+        uploads
+            .retain(|(id, stored)| id.owner == store.uploader().owner() && stored.finish.is_none());
         uploads.sort_by_key(|(_, stored)| Reverse(stored.latest));
         uploads.truncate(MAX_OFFERS);
         for (id, stored) in uploads {
@@ -103,7 +104,7 @@ pub async fn put<S: FileStore>(
     if let Some(resume) = put.resume {
         upload.id = resume.id;
         let stored = seen.uploads.get(&resume.id);
-        if let Some(stored) = stored.filter(|_| resume.id.owner == store.owner()) {
+        if let Some(stored) = stored.filter(|_| resume.id.owner == store.uploader().owner()) {
             upload.adopt(stored, resume.offset).await?;
         }
         // Only the last chunk may be short.
@@ -154,7 +155,7 @@ impl<'a, S: FileStore> Upload<'a, S> {
 
     pub(super) fn begin(store: &'a S, file: &'a FileKey) -> Self {
         let id = UploadId {
-            owner: store.owner(),
+            owner: store.uploader().owner(),
             random: store.random(),
         };
         Self::new(store, file, id)
@@ -294,6 +295,9 @@ impl<'a, S: FileStore> Upload<'a, S> {
             return Err(self.taken());
         }
         let put = Op::put(self.file.head(self.id), head.encode());
+        if !self.store.uploader().has_conditions() {
+            return Ok(vec![put]);
+        }
         // A removal begins with the lowest chunk that it has listed, which is one of these.
         let first = head.chunks().take(CHUNKS_IN_FLIGHT);
         let first = first.map(|name| check(self.file.chunk(self.id, name)).if_expiry(None));

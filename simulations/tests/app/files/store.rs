@@ -9,7 +9,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use crdt::{Dot, Key};
 use futures::stream::{self, LocalBoxStream, StreamExt as _};
-use hoarder_proto::internal::files::{FileKey, FileStore, Owner, Scan};
+use hoarder_proto::internal::files::{FileKey, FileStore, Owner, Scan, Uploader};
 use kvdb_db::internal::write_op_of;
 use kvdb_proto::PeerId;
 use simulations::app::{Db as _, DbError, Entry, ErrorKind, Node, Op, Result};
@@ -151,10 +151,11 @@ impl FileStore for Store {
     type Error = Box<dyn Error>;
     type Entries = LocalBoxStream<'static, Result<Entry>>;
 
-    fn owner(&self) -> Owner {
+    fn uploader(&self) -> Uploader {
         // An identity multihash of one byte.
         let multihash = [0, 1, u8::try_from(self.node.id()).unwrap()];
-        Owner::node(PeerId::from_bytes(&multihash).unwrap(), &[])
+        let peer = PeerId::from_bytes(&multihash).unwrap();
+        Uploader::Node(Owner::node(peer, &[]))
     }
 
     fn random(&self) -> u64 {
