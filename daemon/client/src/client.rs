@@ -252,12 +252,22 @@ impl Client {
 
     /// Sends a read whose arguments are a JSON body.
     pub(crate) fn post_read(&self, path: &str, body: &[u8]) -> Result<Response<Body>, ClientError> {
+        self.post_read_with(path, None, body)
+    }
+
+    /// As [`Self::post_read`], with one more header.
+    pub(crate) fn post_read_with(
+        &self,
+        path: &str,
+        header: Option<&ExtraHeader>,
+        body: &[u8],
+    ) -> Result<Response<Body>, ClientError> {
         self.run(&Call {
             reads: true,
             method: Method::POST,
             path,
             kind: "application/json",
-            header: None,
+            header,
             process: None,
             body,
         })

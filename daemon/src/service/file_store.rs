@@ -151,11 +151,11 @@ impl FileStore for CallerFiles {
         confirmed.map_err(|error| service.problem(&self.database, error))
     }
 
-    async fn admit(&self, file: &FileKey, bytes: u64) -> Result<(), Problem> {
+    async fn admit(&self, file: &FileKey, bytes: u64, has_version: bool) -> Result<(), Problem> {
         let service = self.service();
         let admitted = service
             .database(&self.database)
-            .admit_file(file, bytes)
+            .admit_file(file, bytes, has_version)
             .await;
         admitted.map_err(|error| service.problem(&self.database, error))?;
         service.check_quota_for(&self.database, bytes).await
@@ -203,6 +203,7 @@ impl From<FileError> for Problem {
             FileError::ReservedKey | FileError::KeyTooShort(_) => Code::BadKey,
             FileError::TooLarge => Code::BodyTooLong,
             FileError::NoSpace { .. } => Code::DiskFull,
+            FileError::AddOnly(_) => return super::edge::refused(error.to_string()),
             FileError::WrongLength(_) => Code::BadRequest,
             FileError::CannotResume(_) | FileError::UploadTaken(_) => Code::ConditionFailed,
             FileError::NotFound(_) | FileError::Unfinished(_) | FileError::NoVersion(..) => {

@@ -6,6 +6,7 @@ use std::process::{Output, Stdio};
 
 use daemon::testing::Cluster;
 use harness::http;
+use kvdb_client::problem::Outcome;
 use kvdb_client::{Client, Durability, Key, Prefix, ReadOptions, WriteOptions};
 use serde_json::{Value, json};
 
@@ -506,4 +507,23 @@ fn lone_member_stores_and_removes_a_file_without_a_quorum() {
         assert_eq!(std::io::read_to_string(reader).unwrap(), "alone");
         assert_eq!(member.delete_file(&key, &write).unwrap().versions, 1);
     }
+}
+
+#[test]
+fn large_upload_without_its_peer_names_the_cause() {
+    let mut cluster = Cluster::start_peers(2).unwrap();
+    cluster.database("d").unwrap();
+    cluster.kill(1).unwrap();
+    let peer = cluster.database_on(0, "d").unwrap();
+    let key = Key::parse("/a").unwrap();
+    let write = WriteOptions {
+        durability: Some(Durability::Require(2)),
+        deadline: Some(std::time::Duration::from_secs(1)),
+        ..WriteOptions::default()
+    };
+    // The node stops reading it, so its response is lost.
+    let source = std::io::repeat(1).take(1 << 30);
+    let error = peer.put_file_from(&key, source, &write).unwrap_err();
+    assert!(error.to_string().contains("too few holders"), "{error}");
+    assert_eq!(error.outcome, Outcome::NotWritten);
 }

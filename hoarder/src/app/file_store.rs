@@ -66,8 +66,9 @@ impl FileStore for EmbeddedFiles {
         Ok(handle.confirm_file(file, self.database.writes).await?)
     }
 
-    async fn admit(&self, file: &FileKey, bytes: u64) -> Result<(), Error> {
-        Ok(self.database.handle()?.admit_file(file, bytes).await?)
+    async fn admit(&self, file: &FileKey, bytes: u64, has_version: bool) -> Result<(), Error> {
+        let handle = self.database.handle()?;
+        Ok(handle.admit_file(file, bytes, has_version).await?)
     }
 
     async fn compute<T: Send + 'static>(

@@ -2,7 +2,7 @@
 
 use futures::stream::{StreamExt as _, TryStreamExt as _};
 use hoarder_proto::internal::files::{FileError, FileKey, Owner, Scan, Uploader};
-use kvdb::internal::{Disks, Partitions};
+use kvdb::internal::{Disks, EdgeCopy, Partitions};
 use kvdb::{After, DatabaseName, Entry, ListItem, ListOptions, Node, ReadError};
 
 use super::{CallError, Databases, Handle};
@@ -83,14 +83,26 @@ impl Handle<'_> {
         })
     }
 
-    /// Refuses a file whose key is too short for the partitions, or if `bytes` more do not fit on this node's disk. A member without a
-    /// copy leaves that to the holders.
-    pub async fn admit_file(&self, file: &FileKey, bytes: u64) -> Result<(), CallError> {
+    /// Refuses a file whose key is too short for the partitions, if this node may not write it, or if `bytes` more do not fit on this
+    /// node's disk. A member without a copy leaves that to the holders.
+    pub async fn admit_file(
+        &self,
+        file: &FileKey,
+        bytes: u64,
+        has_version: bool,
+    ) -> Result<(), CallError> {
         let parts = self.synced_parts().await?;
         if let Some(partitioning) = parts.partitioning() {
             file.check_depth(partitioning.depth())?;
         }
         let part = parts.of_key(file.key()).clone();
+        if self.fleet.is_none() {
+            let copy = EdgeCopy::new(&self.all.copies.open(&part).await?);
+            copy.check_creatable(&file.start())?;
+            if has_version && copy.check_writable(&file.prefix()).is_err() {
+                return Err(FileError::AddOnly(file.key().clone()).into());
+            }
+        }
         let node = self.all.copies.node.clone();
         if self.fleet.is_some() && !Partitions(&node).has_copy(&part) {
             return Ok(());

@@ -610,6 +610,28 @@ fn retry_at_another_till_counts_once_under_another_grant() {
 }
 
 #[test]
+fn till_refuses_a_file_outside_its_grant_before_the_upload() {
+    let office = office();
+    let till = office.till("--replica default --add-only default:/r");
+    let send = |method: &str, path: &str| {
+        let path = format!("/v1/databases/default/{path}");
+        till.0.request(method, &path, "").unwrap()
+    };
+    assert_eq!(send("POST", "uploads/r/a").status, 200);
+    assert_eq!(send("PUT", "files/r/a").status, 200);
+    for (path, cause) in [
+        ("uploads/other?length=30000000", "only below"),
+        ("uploads/r/a", "may only add new files"),
+    ] {
+        let refusal = send("POST", path);
+        assert!(
+            refusal.status == 403 && refusal.text().contains(cause),
+            "{refusal:?}"
+        );
+    }
+}
+
+#[test]
 fn add_only_till_creates_receipts_but_cannot_change_them() {
     let mut office = office();
     let overlap = "--writable default --add-only default:/r";

@@ -9,6 +9,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::{Observer, PIECE_BYTES};
 use crate::api::{ResumableUpload, ResumableUploads, Uploaded};
+use crate::client::ExtraHeader;
 use crate::problem::Code;
 use crate::retry::Attempts;
 use crate::url::Url;
@@ -97,7 +98,11 @@ impl Database {
             .optional("length", length)
             .optional("durability", options.durability)
             .optional("attempt", options.attempt.then_some(true));
-        let offers: ResumableUploads = read_json(self.client().post_read(&url, b"")?, true)?;
+        // In the query, the deadline would also limit the wait for the server's hashes.
+        let millis = options.deadline.map(|time| time.as_millis().to_string());
+        let deadline = millis.map(|millis| ExtraHeader::new("kvdb-deadline-ms", millis));
+        let response = self.client().post_read_with(&url, deadline.as_ref(), b"")?;
+        let offers: ResumableUploads = read_json(response, true)?;
         Ok(offers.uploads)
     }
 

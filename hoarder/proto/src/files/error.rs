@@ -32,6 +32,10 @@ pub enum FileError {
     CannotResume(UploadId),
     #[error("another call has removed this upload of {0}; put the file again")]
     UploadTaken(Key),
+    #[error(
+        "this replica may only add new files there, and file {0} has a version; nothing was written; use another key, or a member"
+    )]
+    AddOnly(Key),
     #[error("file {0} not found")]
     NotFound(Key),
     #[error(

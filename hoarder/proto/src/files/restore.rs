@@ -178,7 +178,7 @@ async fn put_back<S: TrashStore>(
     replaced: &[UploadId],
 ) -> Result<Restored, S::Error> {
     let bytes: u64 = sources.iter().map(|source| source.head.length).sum();
-    store.admit(file, bytes).await?;
+    store.admit(file, bytes, !replaced.is_empty()).await?;
     let mut uploads: Vec<_> = sources.iter().map(|_| Upload::begin(store, file)).collect();
     uploads.sort_by_key(|upload| upload.id);
     for (source, upload) in sources.iter().zip(&mut uploads) {

@@ -53,8 +53,10 @@ pub trait FileStore: Clone {
     /// be the retry of an unconfirmed one.
     async fn confirm(&self, file: &FileKey) -> Result<(), Self::Error>;
 
-    /// Refuses a file for which the database has no place: because of its key, or because `bytes` more do not fit.
-    async fn admit(&self, file: &FileKey, bytes: u64) -> Result<(), Self::Error>;
+    /// Refuses a file for which the database has no place: because of its key, because `bytes` more do not fit, or because this node may
+    /// not write it. `has_version` says that the put would delete a version.
+    async fn admit(&self, file: &FileKey, bytes: u64, has_version: bool)
+    -> Result<(), Self::Error>;
 
     /// Runs work that takes about a millisecond, without delaying other tasks.
     async fn compute<T: Send + 'static>(

@@ -108,7 +108,7 @@ impl FileStore for Memory {
         Ok(())
     }
 
-    async fn admit(&self, _: &FileKey, _: u64) -> Result<(), FileError> {
+    async fn admit(&self, _: &FileKey, _: u64, _: bool) -> Result<(), FileError> {
         Ok(())
     }
 

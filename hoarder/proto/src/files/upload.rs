@@ -59,17 +59,17 @@ pub struct Uploaded {
     pub dot: Option<Dot>,
 }
 
-/// Refuses a file that cannot be stored. Otherwise returns this node's uploads that can resume, longest first. The caller must compare
-/// their hashes with its source. A source of unknown length cannot resume.
+/// Refuses a file that cannot be stored. Otherwise returns this node's uploads that can resume, longest first, once they have the
+/// caller's durability. The caller must compare their hashes with its source. A source of unknown length cannot resume.
 pub async fn prepare<S: FileStore>(
     store: &S,
     file: &FileKey,
     length: Option<u64>,
 ) -> Result<Vec<Resume>, S::Error> {
     check_length(length)?;
+    let inventory = Inventory::read(store, file).await?;
     let mut offers = Vec::new();
     if let Some(length) = length {
-        let inventory = Inventory::read(store, file).await?;
         let mut uploads = Vec::from_iter(&inventory.uploads);
         uploads
             .retain(|(id, stored)| id.owner == store.uploader().owner() && stored.finish.is_none());
@@ -83,7 +83,14 @@ pub async fn prepare<S: FileStore>(
     }
     offers.sort_by_key(|offer| Reverse(offer.offset));
     let stored = offers.first().map_or(0, |offer| offer.offset);
-    store.admit(file, length.unwrap_or(0) - stored).await?;
+    let has_version = !inventory.finished().is_empty();
+    store
+        .admit(file, length.unwrap_or(0) - stored, has_version)
+        .await?;
+    if !offers.is_empty() {
+        // A client loses the response to an upload that fails midway, and learns the cause here.
+        store.confirm(file).await.map_err(S::before_head)?;
+    }
     Ok(offers)
 }
 
@@ -98,8 +105,9 @@ pub async fn put<S: FileStore>(
     check_length(put.length)?;
     let resumed = put.resume.map_or(0, |resume| resume.offset);
     let needed = put.length.unwrap_or(0).saturating_sub(resumed);
-    store.admit(file, needed).await?;
     let seen = Inventory::read(store, file).await?;
+    let replaced = seen.finished();
+    store.admit(file, needed, !replaced.is_empty()).await?;
     let mut upload = Upload::begin(store, file);
     if let Some(resume) = put.resume {
         upload.id = resume.id;
@@ -115,7 +123,6 @@ pub async fn put<S: FileStore>(
         }
     }
     upload.write_chunks(source, put.length).await?;
-    let replaced = seen.finished();
     let uploaded = upload.finish(&replaced).await?;
     Ok(Uploaded {
         resumed,
@@ -335,7 +342,10 @@ impl<'a, S: FileStore> Upload<'a, S> {
         winner: &Head,
         replaced: &[UploadId],
     ) -> Result<Uploaded, S::Error> {
-        self.store.admit(self.file, self.length).await?;
+        let has_version = !replaced.is_empty();
+        self.store
+            .admit(self.file, self.length, has_version)
+            .await?;
         let source = pin!(stream::try_unfold(0, |index| self.chunk_at(index)));
         let mut copy = Self::begin(self.store, self.file);
         copy.write_chunks(source, Some(self.length)).await?;

@@ -238,6 +238,12 @@ impl EdgeCopy {
         self.0.check_grant_below(prefix)
     }
 
+    /// Fails unless this node may create the key.
+    pub fn check_creatable(&self, key: &crdt::Key) -> Result<(), kvdb_proto::WriteError> {
+        self.0.check_writable()?;
+        self.0.check_grant([Some(key)])
+    }
+
     /// Whether the download of a rebase is ready for the switch.
     pub async fn is_built(&self) -> bool {
         let database = self.0.clone();

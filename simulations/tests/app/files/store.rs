@@ -196,7 +196,7 @@ impl FileStore for Store {
     }
 
     /// The database has no partitions, and its disk no limit.
-    fn admit(&self, _: &FileKey, _: u64) -> impl Future<Output = Result> {
+    fn admit(&self, _: &FileKey, _: u64, _: bool) -> impl Future<Output = Result> {
         ready(Ok(()))
     }
 
