@@ -17,6 +17,9 @@ use super::{Service, strings};
 use crate::limits;
 use crate::problem::{Code, Problem, Whereabouts};
 
+/// Follows the reason why a write is not confirmed.
+pub(super) const KEEPS_REPLICATING: &str = "; the write is committed and will keep replicating";
+
 /// Runs work that may block, and reports a panic as a problem.
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Problem> + Send + 'static,
@@ -397,7 +400,7 @@ impl From<FleetError> for Problem {
                     UnconfirmedReason::Paused
                     | UnconfirmedReason::Private
                     | UnconfirmedReason::OnlyWriter => detail,
-                    _ => format!("{detail}; the write is committed and will keep replicating"),
+                    _ => format!("{detail}{KEEPS_REPLICATING}"),
                 };
                 Self::new(Code::Unconfirmed, detail).with_write(write)
             }

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use futures::stream::{BoxStream, StreamExt as _};
 use hoarder::internal::files::{
-    CHUNKS_REMAIN, FileError, FileKey, FileStore, MAX_FILE_BYTES, MAX_FILE_KEY_BYTES, Scan,
-    TrashStore, UPLOAD_STOPPED, Uploader,
+    CHUNKS_REMAIN, FileError, FileKey, FileStore, MAX_FILE_BYTES, MAX_FILE_KEY_BYTES, NO_RESPONSE,
+    Scan, TrashStore, UPLOAD_STOPPED, Uploader,
 };
 use hoarder::read::{ReadFailure, Reader};
 use kvdb::internal::trash::TrashedValue;
@@ -15,7 +15,7 @@ use kvdb_client::{Durability, ReadOptions};
 use super::auth::Caller;
 use super::backend::Service;
 use super::budget::Call;
-use super::errors::{ReadProblem, blocking};
+use super::errors::{KEEPS_REPLICATING, ReadProblem, blocking};
 use super::read::Read;
 use super::write::{Ordering, Write};
 use crate::problem::{Code, Outcome, Problem};
@@ -172,13 +172,18 @@ impl FileStore for CallerFiles {
         problem.code == Code::ConditionFailed && problem.outcome == Outcome::NotWritten
     }
 
-    fn before_head(mut problem: Problem) -> Problem {
-        if problem.outcome != Outcome::NotWritten {
-            problem.detail = format!("{UPLOAD_STOPPED}: {}", problem.detail);
-            problem.outcome = Outcome::NotWritten;
-            problem.write = None;
+    fn before_head(problem: Problem) -> Problem {
+        if problem.outcome == Outcome::NotWritten {
+            return problem;
         }
-        problem
+        let (code, reason) = match problem.detail.split_once("not confirmed: ") {
+            Some((_, reason)) => (Code::NotHeld, reason.replace(KEEPS_REPLICATING, "")),
+            None if problem.code == Code::NoAnswer => (Code::NoAnswer, NO_RESPONSE.to_owned()),
+            None => (problem.code, problem.detail.clone()),
+        };
+        let mut stopped = Problem::new(code, format!("{UPLOAD_STOPPED}: {reason}"));
+        stopped.outcome = Outcome::NotWritten;
+        stopped
     }
 
     fn after_head(mut problem: Problem) -> Problem {

@@ -6,7 +6,7 @@ use std::process::{Output, Stdio};
 
 use daemon::testing::Cluster;
 use harness::http;
-use kvdb_client::problem::Outcome;
+use kvdb_client::problem::{Code, Outcome};
 use kvdb_client::{Client, Durability, Key, Prefix, ReadOptions, WriteOptions};
 use serde_json::{Value, json};
 
@@ -524,6 +524,11 @@ fn large_upload_without_its_peer_names_the_cause() {
     // The node stops reading it, so its response is lost.
     let source = std::io::repeat(1).take(1 << 30);
     let error = peer.put_file_from(&key, source, &write).unwrap_err();
-    assert!(error.to_string().contains("too few holders"), "{error}");
+    assert_eq!(
+        error.to_string(),
+        "the upload stopped and the file is unchanged, because a chunk was not confirmed: \
+         too few holders had it on disk at the deadline"
+    );
+    assert_eq!(error.code(), Some(Code::NotHeld));
     assert_eq!(error.outcome, Outcome::NotWritten);
 }

@@ -2,13 +2,14 @@
 
 use futures::stream::{StreamExt as _, TryStreamExt as _};
 use hoarder_proto::internal::files::{
-    CHUNKS_REMAIN, FileKey, FileStore, Scan, TrashStore, UPLOAD_STOPPED, Uploader,
+    CHUNKS_REMAIN, FileKey, FileStore, NO_RESPONSE, Scan, TrashStore, UPLOAD_STOPPED, Uploader,
 };
 use kvdb::internal::trash::TrashedValue;
 use kvdb::{Batch, Dot, Entry, Key, Op};
 
 use super::error::Because as _;
 use super::{Database, Error, ErrorKind, Stream};
+use crate::FleetError;
 
 #[derive(Clone)]
 pub(super) struct EmbeddedFiles {
@@ -87,7 +88,12 @@ impl FileStore for EmbeddedFiles {
         if error.kind() != ErrorKind::MaybeWritten {
             return error;
         }
-        ErrorKind::Unavailable.because(format!("{UPLOAD_STOPPED}: {error}"))
+        let reason = match error.downcast_ref::<FleetError>() {
+            Some(FleetError::Unconfirmed(unconfirmed)) => unconfirmed.reason.to_string(),
+            Some(FleetError::Unknown { .. }) => NO_RESPONSE.to_owned(),
+            _ => error.to_string(),
+        };
+        ErrorKind::Unavailable.because(format!("{UPLOAD_STOPPED}: {reason}"))
     }
 
     fn after_head(error: Error) -> Error {

@@ -8,7 +8,9 @@ use super::{FileError, FileKey, Uploader};
 
 /// The start of an error from [`FileStore::before_head`].
 pub const UPLOAD_STOPPED: &str =
-    "the upload stopped and the file is unchanged, because the write of a chunk failed";
+    "the upload stopped and the file is unchanged, because a chunk was not confirmed";
+/// The rest of that error if the chunk's outcome is unknown. The usual advice names a request id, which a put of a file lacks.
+pub const NO_RESPONSE: &str = "its write got no response in time";
 /// The start of an error from [`FileStore::after_head`].
 pub const CHUNKS_REMAIN: &str = "the file has changed, but some old chunks may remain, which `kvdb file ls` shows as unfinished";
 
