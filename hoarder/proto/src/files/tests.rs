@@ -523,7 +523,8 @@ fn undo_restores_concurrent_versions_in_their_order() {
         assert_eq!(store.undo(false), Restored::Unchanged);
     }
     store.remove(Removal::Versions);
-    store.state.borrow_mut().trash.pop();
+    let is_kept = |lost: &TrashedValue| lost.value.as_ref().unwrap()[0] != 4;
+    store.state.borrow_mut().trash.retain(is_kept);
     assert_eq!(store.undo(false), Restored::WrittenInPart);
     assert!(store.has_versions(&both[..1]));
 }
