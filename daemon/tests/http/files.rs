@@ -532,3 +532,30 @@ fn large_upload_without_its_peer_names_the_cause() {
     assert_eq!(error.code(), Some(Code::NotHeld));
     assert_eq!(error.outcome, Outcome::NotWritten);
 }
+
+/// Runs a function when it is read, and has no bytes.
+struct Meanwhile<F>(F);
+
+impl<F: FnMut()> std::io::Read for Meanwhile<F> {
+    fn read(&mut self, _: &mut [u8]) -> std::io::Result<usize> {
+        self.0();
+        Ok(0)
+    }
+}
+
+#[test]
+fn put_from_a_pipe_begins_with_its_first_byte() {
+    let node = TestNode::start();
+    let database = Client::new([node.url()])
+        .unwrap()
+        .database(&"d".parse().unwrap());
+    let key = Key::parse("/a").unwrap();
+    let earlier = || drop(node.send("PUT", FILE, &[], b"earlier"));
+    let source = Meanwhile(earlier).chain(&b"late"[..]);
+    database
+        .put_file_from(&key, source, &WriteOptions::default())
+        .unwrap();
+    let read = node.send("GET", FILE, &[], b"");
+    assert_eq!(read.body, b"late");
+    assert_eq!(read.header("kvdb-versions"), Some("1"));
+}

@@ -3,6 +3,7 @@
 use std::fs::{File, Metadata};
 use std::io::{self, BufRead as _, BufReader, Read, Seek as _};
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use crdt::Key;
 use sha2::{Digest as _, Sha256};
@@ -17,6 +18,8 @@ use crate::{ClientError, Database, WriteOptions, read_json};
 
 /// More than a server's disk or quota can have left after it has refused a chunk.
 const PROBE_BYTES: u64 = 8 << 20;
+/// A server ends a request whose body pauses for so long.
+const MAX_PAUSE: Duration = Duration::from_secs(60);
 
 impl Database {
     /// As [`Self::put_file`], with progress.
@@ -84,7 +87,14 @@ impl Database {
     ) -> Result<Uploaded, ClientError> {
         let url = self.file_write_url(key, options)?;
         self.prepare(key, None, options)?;
-        self.send_body(key, &url, reader, None, options)
+        // The server's limit on a pause applies only once the request is open.
+        let mut first = Vec::new();
+        let began = Read::take(&mut *reader, 1).read_to_end(&mut first);
+        began.map_err(|cause| source_failure(&cause))?;
+        // A terminal reports its end only once.
+        let limit = if first.is_empty() { 0 } else { u64::MAX };
+        let mut source = Read::chain(first.as_slice(), Read::take(reader, limit));
+        self.send_body(key, &url, &mut source, None, options)
     }
 
     fn prepare(
@@ -116,6 +126,7 @@ impl Database {
     ) -> Result<Uploaded, ClientError> {
         let mut body = Body {
             reader,
+            max_pause: MAX_PAUSE,
             sent: 0,
             end: None,
         };
@@ -124,9 +135,7 @@ impl Database {
             Err(error) => error,
         };
         match body.end {
-            Some(Err(cause)) => Err(ClientError::bad_input(format!(
-                "cannot read the file, so it was not stored: {cause}"
-            ))),
+            Some(Err(cause)) => Err(source_failure(&cause)),
             None if error.problem.is_none() && error.retry => {
                 // A server that refuses a chunk closes the connection, and its response is lost.
                 let needed = length.unwrap_or(body.sent + PROBE_BYTES);
@@ -140,6 +149,15 @@ impl Database {
             }
             _ => Err(error),
         }
+    }
+}
+
+fn source_failure(cause: &io::Error) -> ClientError {
+    let message = format!("cannot read the file, so it was not stored: {cause}");
+    if cause.kind() == io::ErrorKind::TimedOut {
+        ClientError::retry(message)
+    } else {
+        ClientError::bad_input(message)
     }
 }
 
@@ -189,14 +207,31 @@ impl Read for Unchanged<'_> {
 /// A request's body, which records how it has ended.
 struct Body<'a> {
     reader: &'a mut dyn Read,
+    max_pause: Duration,
     sent: u64,
     end: Option<io::Result<()>>,
+}
+
+impl Body<'_> {
+    /// Fails after a pause at which the server has given up. Sending the end after that would leave the outcome unknown.
+    fn read_in_time(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let began = Instant::now();
+        let count = self.reader.read(buffer)?;
+        if began.elapsed() < self.max_pause {
+            return Ok(count);
+        }
+        let seconds = self.max_pause.as_secs();
+        let cause = format!(
+            "it paused for {seconds} s or more, after which a server ends an upload; write it to a local file first"
+        );
+        Err(io::Error::new(io::ErrorKind::TimedOut, cause))
+    }
 }
 
 impl Read for Body<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         loop {
-            match self.reader.read(buffer) {
+            match self.read_in_time(buffer) {
                 Ok(count) => {
                     self.sent += count as u64;
                     self.end = (count == 0).then_some(Ok(()));
@@ -209,5 +244,26 @@ impl Read for Body<'_> {
                 }
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::problem::Outcome;
+
+    #[test]
+    fn body_does_not_end_after_a_long_pause() {
+        let mut source = io::empty();
+        let mut body = Body {
+            reader: &mut source,
+            max_pause: Duration::ZERO,
+            sent: 0,
+            end: None,
+        };
+        body.read(&mut [0; 8]).unwrap_err();
+        let error = source_failure(&body.end.unwrap().unwrap_err());
+        assert!(error.to_string().contains("paused for 0 s"), "{error}");
+        assert!(error.retry && error.outcome == Outcome::NotWritten);
     }
 }
