@@ -1,10 +1,11 @@
-//! Explains a path that selects less than its user probably meant. A path can name a key, a prefix and a counter, and a command
-//! acts on only one of them.
+//! Explains a path that selects less than its user probably meant. A path can name a key, a prefix, a counter and a file, and a
+//! command acts on only one of them.
 //!
 //! A hint is optional: if its request fails, as with a token that cannot read, there is none.
 
 use std::time::Duration;
 
+use hoarder::internal::files::FileKey;
 use kvdb::internal::is_subtotal;
 use kvdb::{DatabaseName, Key};
 use kvdb_client::api::DatabaseStats;
@@ -30,13 +31,35 @@ pub(super) fn is_key(database: &Database, path: &str, read: &ReadOptions) -> boo
         .is_ok_and(|key| matches!(database.head(&key, &options_like(read)), Ok(Some(_))))
 }
 
+/// Whether the key has a version or an upload of a file.
+pub(super) fn has_file(database: &Database, key: &Key, read: &ReadOptions) -> bool {
+    let Ok(file) = FileKey::new(key.clone()) else {
+        return false;
+    };
+    let after = Some(file.start().to_string());
+    let Ok(Some(first)) = first_after(database, key.as_str(), after, read) else {
+        return false;
+    };
+    Key::parse(&first).is_ok_and(|part| FileKey::of_part(&part) == Some(file))
+}
+
 pub(super) fn first_below(
     database: &Database,
     prefix: &str,
     read: &ReadOptions,
 ) -> Result<Option<String>, ClientError> {
+    first_after(database, prefix, None, read)
+}
+
+fn first_after(
+    database: &Database,
+    prefix: &str,
+    after: Option<String>,
+    read: &ReadOptions,
+) -> Result<Option<String>, ClientError> {
     let mut options = ListOptions::default();
     prefix.clone_into(&mut options.prefix);
+    options.after = after;
     options.limit = Some(1);
     options.keys_only = true;
     options.read = options_like(read);
@@ -119,6 +142,8 @@ pub(super) fn not_found(
                 .is_some_and(|(parent, _)| parent == key.as_str())
         {
             "; it is a counter, see `kvdb counter get`"
+        } else if has_file(database, key, read) {
+            "; it is a file, see `kvdb file get` and `kvdb file rm`"
         } else {
             "; it is a prefix of other keys, see `kvdb ls`"
         }

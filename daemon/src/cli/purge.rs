@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use kvdb::{Prefix, Selection};
-use kvdb_client::ReadOptions;
 use kvdb_client::api::{DatabaseStats, PurgeReport};
+use kvdb_client::{Database, ReadOptions};
 
 use super::durations::duration;
 use super::failure::Failure;
@@ -60,6 +60,9 @@ pub(super) struct PurgeArgs {
 /// `kvdb purge`
 pub(super) fn purge(args: &PurgeArgs) -> Result<(), Failure> {
     let database = args.client.work_database()?;
+    if let Some(text) = args.key.as_deref().filter(|_| !args.recursive) {
+        refuse_file(&database, text)?;
+    }
     if !args.status {
         undo_advice::before_purge(&args.client);
     }
@@ -139,6 +142,17 @@ pub(super) fn purge(args: &PurgeArgs) -> Result<(), Failure> {
     }
     undo_advice::after_purge(&args.client);
     check_complete(&report, &args.client)
+}
+
+/// The purge of a key would succeed, and leave that key's file.
+fn refuse_file(database: &Database, text: &str) -> Result<(), Failure> {
+    let key = key::parse(text)?;
+    if !hints::has_file(database, &key, &ReadOptions::default()) {
+        return Ok(());
+    }
+    Err(Failure::bad_input(format!(
+        "{key} has a file, which is stored below that key; nothing was purged; erase the file and all other keys there with `kvdb purge -r`"
+    )))
 }
 
 /// Fails unless every node has finished.

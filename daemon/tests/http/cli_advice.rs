@@ -119,7 +119,11 @@ fn terminal_gets_hints_and_a_question_before_all_keys_are_deleted() {
         script
     };
     stdout(&node, "counter add /hits 1");
+    node.db("PUT", "files/photo", b"v");
     for (line, input, code, text) in [
+        ("get /photo", "", 1, "it is a file"),
+        ("rm /photo", "", 1, "it is a file"),
+        ("file rm /photo", "", 0, ""),
         ("get /hits", "", 1, "it is a counter"),
         ("ls user:", "", 0, "whole path segments"),
         ("count '/hits/*'", "", 0, "no wildcards"),

@@ -559,3 +559,16 @@ fn put_from_a_pipe_begins_with_its_first_byte() {
     assert_eq!(read.body, b"late");
     assert_eq!(read.header("kvdb-versions"), Some("1"));
 }
+
+#[test]
+fn purge_of_a_key_with_a_file_is_refused() {
+    let node = TestNode::start();
+    node.db("PUT", "keys/a", b"value");
+    node.db("PUT", "files/a/b", b"nested");
+    node.send("PUT", FILE, &[], b"secret");
+    let (code, line) = failed(&node.kvdb(&["purge", "/a"], b""));
+    assert!(code == 2 && line.contains("`kvdb purge -r`"), "{line}");
+    assert_eq!(node.db("GET", "keys/a", b"").body, b"value");
+    node.send("DELETE", FILE, &[], b"");
+    stdout(node.kvdb(&["purge", "/a"], b""));
+}
