@@ -119,6 +119,11 @@ pub(super) fn undo(args: &UndoArgs) -> Result<(), Failure> {
                 print_json(skipped)?;
             } else if let Some(progress) = &progress {
                 progress.note(&explain(skipped));
+            } else if page.restored > 0 {
+                let skip = explain(skipped);
+                note(format!(
+                    "the key has a value and a file, and only one was restored; {skip}"
+                ));
             } else {
                 return Err(Failure::absent(explain(skipped)));
             }
@@ -135,10 +140,13 @@ pub(super) fn undo(args: &UndoArgs) -> Result<(), Failure> {
     if !args.json {
         print(summary(&counts))?;
     }
-    match counts.skipped {
-        0 => Ok(()),
-        skipped => Err(Failure::absent(format!("skipped {}", keys(skipped as u64)))),
+    if counts.skipped == 0 || (!args.recursive && counts.restored > 0) {
+        return Ok(());
     }
+    Err(Failure::absent(format!(
+        "skipped {}",
+        keys(counts.skipped as u64)
+    )))
 }
 
 fn path(args: &UndoArgs) -> Result<String, Failure> {

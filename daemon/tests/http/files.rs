@@ -572,3 +572,16 @@ fn purge_of_a_key_with_a_file_is_refused() {
     node.send("DELETE", FILE, &[], b"");
     stdout(node.kvdb(&["purge", "/a"], b""));
 }
+
+#[test]
+fn undo_reports_a_restored_file_beside_a_skipped_value() {
+    let (_process, url) = start_with("KVDB_STORE_TRASH", "true");
+    stdout(kvdb(&url, &["put", "/a", "old"], b""));
+    stdout(kvdb(&url, &["put", "/a", "new"], b""));
+    send(&url, "PUT", FILE, &[], b"file");
+    send(&url, "DELETE", FILE, &[], b"");
+    let undo = kvdb(&url, &["undo", "/a"], b"");
+    assert!(String::from_utf8_lossy(&undo.stderr).contains("skipped /a"));
+    assert_eq!(stdout(undo), b"restored=1 unchanged=0 skipped=1\n");
+    assert_eq!(send(&url, "GET", FILE, &[], b"").body, b"file");
+}
