@@ -121,6 +121,11 @@ fn is_pipe(path: &Path) -> bool {
 }
 
 fn put(args: &PutArgs) -> Result<(), Failure> {
+    if args.key.ends_with('/') {
+        return Err(Failure::bad_input(
+            "the key of a file must end with its name, not with a slash; nothing was stored",
+        ));
+    }
     let key = parse(&args.key)?;
     let options = args.write.options(None);
     let database = args.client.work_database()?;

@@ -585,3 +585,11 @@ fn undo_reports_a_restored_file_beside_a_skipped_value() {
     assert_eq!(stdout(undo), b"restored=1 unchanged=0 skipped=1\n");
     assert_eq!(send(&url, "GET", FILE, &[], b"").body, b"file");
 }
+
+#[test]
+fn put_refuses_a_key_that_looks_like_a_directory() {
+    let node = TestNode::start();
+    let (code, line) = failed(&node.kvdb(&["file", "put", "/photos/", "-"], b""));
+    assert!(code == 2 && line.contains("slash"), "{line}");
+    assert_eq!(listed(&node), json!([]));
+}
