@@ -4,7 +4,7 @@
 //! thus use most of an idle node, and the next still finds capacity. The last sixteenth is for unlimited admin tokens.
 //!
 //! Requests that only wait leave capacity for the others. Watches, waits and listings together leave some of the `Requests`, a request
-//! queues for a slot only while even more are free, and watches have their own memory.
+//! queues for a slot only while even more are free, and watches and files have their own memory.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -57,6 +57,8 @@ pub(crate) enum Resource {
     QueuedBytes,
     /// The events, cursors and subscriptions that watches hold.
     WatchBytes,
+    /// The chunks that uploads and downloads of files hold.
+    FileBytes,
 }
 
 /// A kind of read that holds slots while it runs.
@@ -86,7 +88,7 @@ impl Resource {
             Self::Waits => MAX_FORWARDED_READS.min(connections / 4),
             Self::Listings | Self::WatchListings => MAX_LIST_STREAMS.min(connections / 4),
             Self::Watches => MAX_WATCHERS.min(connections / 2),
-            Self::Bytes | Self::WatchBytes => MEMORY_BUDGET_BYTES,
+            Self::Bytes | Self::WatchBytes | Self::FileBytes => MEMORY_BUDGET_BYTES,
             Self::QueuedBytes => MEMORY_BUDGET_BYTES / 2,
         }
     }
@@ -425,6 +427,7 @@ impl Charge {
             Resource::Bytes => (Code::QueueFull, "bytes for request bodies and responses"),
             Resource::QueuedBytes => (Code::QueueFull, "bytes of queued HTTP/2 bodies"),
             Resource::WatchBytes => (Code::QueueFull, "bytes for watches"),
+            Resource::FileBytes => (Code::QueueFull, "bytes for transfers of files"),
         };
         let limit = budget.capacity(self.resource);
         let share = if self.caller.is_privileged() {

@@ -36,7 +36,7 @@ pub(crate) struct Download {
 }
 
 async fn reserve(caller: &Caller, chunks: usize) -> Result<Charge, Problem> {
-    let mut memory = caller.charge(Resource::Bytes);
+    let mut memory = caller.charge(Resource::FileBytes);
     memory.set(chunks * CHUNK_BYTES).await?;
     Ok(memory)
 }

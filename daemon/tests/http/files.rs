@@ -593,3 +593,27 @@ fn put_refuses_a_key_that_looks_like_a_directory() {
     assert!(code == 2 && line.contains("slash"), "{line}");
     assert_eq!(listed(&node), json!([]));
 }
+
+#[test]
+fn slow_uploads_leave_the_memory_for_values() {
+    let node = TestNode::start();
+    // Together, they take 256 MiB.
+    let mut lengths = vec![40 * CHUNK; 28];
+    lengths.push(4 * CHUNK);
+    let mut uploads = Vec::new();
+    for length in lengths {
+        let headers = format!("expect: 100-continue\r\ncontent-length: {length}");
+        let mut socket = begin_put(&node.url(), &headers);
+        let mut status = [0; 12];
+        socket.read_exact(&mut status).unwrap();
+        assert_eq!(&status, b"HTTP/1.1 100");
+        uploads.push(socket);
+    }
+    assert_eq!(node.db("PUT", "keys/v", &content(CHUNK)).status, 200);
+    let refused = node.send("PUT", FILE, &[], b"v");
+    assert!(
+        refused.status == 429 && refused.text().contains("files"),
+        "{refused:?}"
+    );
+    drop(uploads);
+}

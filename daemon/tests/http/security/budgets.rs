@@ -29,7 +29,7 @@ pub(super) fn wait_idle(root: &User) {
             .lines()
             .filter(|line| line.starts_with("kvdb_budget_used"));
         let used: Vec<_> = used.map(|line| line.ends_with(" 0")).collect();
-        (used == [true; 8]).then_some(()).ok_or(used)
+        (used == [true; 9]).then_some(()).ok_or(used)
     });
 }
 
