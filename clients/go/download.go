@@ -131,7 +131,10 @@ func replaceFile(path string, fill func(io.Writer) error) error {
 		return err
 	}
 	if old != nil && !old.Mode().IsRegular() {
-		return writeInPlace(path, fill)
+		return writeInPlace(path, os.O_WRONLY, fill)
+	}
+	if old != nil && isDescriptor(path) {
+		return writeInPlace(path, os.O_WRONLY|os.O_APPEND, fill)
 	}
 	// A symbolic link stays, and its target is replaced.
 	if target, err := filepath.EvalSymlinks(path); err == nil {
@@ -168,9 +171,16 @@ func replaceFile(path string, fill func(io.Writer) error) error {
 	return nil
 }
 
-// writeInPlace writes to a device or pipe.
-func writeInPlace(path string, fill func(io.Writer) error) error {
-	file, err := os.OpenFile(path, os.O_WRONLY, 0)
+// isDescriptor reports whether path names a file that is already open, like /dev/stdout, and unlike /dev/shm/a.
+func isDescriptor(path string) bool {
+	directory := filepath.Dir(path)
+	isOfProcess := strings.HasPrefix(directory, "/proc/") && filepath.Base(directory) == "fd"
+	return directory == "/dev" || directory == "/dev/fd" || isOfProcess
+}
+
+// writeInPlace writes to a device, a pipe or an open descriptor.
+func writeInPlace(path string, flag int, fill func(io.Writer) error) error {
+	file, err := os.OpenFile(path, flag, 0)
 	if err != nil {
 		return err
 	}

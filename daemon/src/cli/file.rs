@@ -165,7 +165,8 @@ fn get(args: &GetArgs) -> Result<(), Failure> {
     let database = args.client.database()?;
     let reader = database.open_file(&key, args.version.as_deref(), &options)?;
     let versions = reader.versions();
-    if is_pipe(&args.path) {
+    // Opening the output again would not move the shell's position in it.
+    if is_pipe(&args.path) || args.path == Path::new("/dev/stdout") {
         copy_to_output(reader)?;
     } else {
         let progress = Progress::bytes("downloading");

@@ -617,3 +617,18 @@ fn slow_uploads_leave_the_memory_for_values() {
     );
     drop(uploads);
 }
+
+#[test]
+fn download_to_an_open_descriptor_appends() {
+    let node = TestNode::start();
+    node.send("PUT", FILE, &[], b"+file");
+    let path = node.path("output");
+    for descriptor in ["/dev/stdout", "/dev/fd/1"] {
+        std::fs::write(&path, "line").unwrap();
+        let log = std::fs::File::options().append(true).open(&path).unwrap();
+        let mut get = command(&["file", "get", "/a", descriptor]);
+        get.env("KVDB_SERVER", node.url()).stdout(log);
+        assert!(get.status().unwrap().success());
+        assert_eq!(std::fs::read_to_string(&path).unwrap(), "line+file");
+    }
+}

@@ -90,7 +90,8 @@ impl Database {
         let temporary = tempfile::Builder::new().make_in(directory, create);
         let (output, temporary) = temporary.map_err(unwritable)?.into_parts();
         if let Ok(old) = tokio::fs::metadata(path).await {
-            if !old.is_file() {
+            // `/dev/stdout` is a link to a regular file if the output is redirected.
+            if !old.is_file() || directory == Path::new("/dev") {
                 return Err(unwritable(std::io::Error::other("not a regular file")));
             }
             let kept = output.set_permissions(old.permissions());

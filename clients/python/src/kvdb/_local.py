@@ -75,6 +75,12 @@ def check_stream(name: str, given: object, method: str) -> None:
         raise TypeError(f"the {name} must be a path or a binary stream, not {type(given).__name__}")
 
 
+def is_descriptor(path: Path) -> bool:
+    """Whether the path names a file that is already open, like `/dev/stdout`, and unlike `/dev/shm/a`."""
+    directory = os.path.dirname(path)
+    return directory in ("/dev", "/dev/fd") or (directory.startswith("/proc/") and directory.endswith("/fd"))
+
+
 class Source(Local):
     """The bytes to upload. Reading fails instead of ending if they have changed, so the server sees a truncated body."""
 
@@ -166,9 +172,9 @@ class Destination(Local):
             mode = os.stat(self._given).st_mode
         except FileNotFoundError:
             mode = None
-        if mode is not None and not stat.S_ISREG(mode):
-            # A device or pipe is written in place.
-            self._stream = self._cleanup.enter_context(io.FileIO(self._given, "w"))
+        if mode is not None and (not stat.S_ISREG(mode) or is_descriptor(self._given)):
+            # A device, a pipe or an open descriptor is written in place.
+            self._stream = self._cleanup.enter_context(io.FileIO(self._given, "a" if stat.S_ISREG(mode) else "w"))
             return
         # A symbolic link stays, and its target is replaced.
         self._path = os.path.realpath(self._given)

@@ -8,7 +8,7 @@ use crate::new_request;
 
 /// How the bytes get to their path.
 enum Route {
-    /// A device or pipe is written in place.
+    /// A device, a pipe or an open descriptor is written in place.
     Direct,
     /// The file has no name yet, so even a killed process leaves nothing behind.
     #[cfg(target_os = "linux")]
@@ -27,22 +27,24 @@ pub(super) struct Destination {
 impl Destination {
     pub(super) fn create(path: &Path) -> io::Result<Self> {
         let old = fs::metadata(path).ok();
+        let is_regular = old.as_ref().is_some_and(fs::Metadata::is_file);
+        let is_direct = old.is_some() && (!is_regular || is_descriptor(path));
         // A symbolic link stays, and its target is replaced.
-        let path = fs::canonicalize(path).or_else(|_| std::path::absolute(path))?;
-        let temporary = path.with_file_name(format!(".kvdb-{}.part", new_request()));
-        let is_special = old.as_ref().is_some_and(|old| !old.is_file());
-        let (file, route) = if is_special {
-            (File::options().write(true).open(&path)?, Route::Direct)
+        let target = fs::canonicalize(path).or_else(|_| std::path::absolute(path))?;
+        let temporary = target.with_file_name(format!(".kvdb-{}.part", new_request()));
+        let (file, route) = if is_direct {
+            let file = File::options().write(true).append(is_regular).open(path)?;
+            (file, Route::Direct)
         } else {
             create_hidden(&temporary)?
         };
         let destination = Self {
             file,
             route,
-            path,
+            path: target,
             temporary,
         };
-        if let Some(old) = old.filter(fs::Metadata::is_file) {
+        if let Some(old) = old.filter(|_| !is_direct) {
             destination.file.set_permissions(old.permissions())?;
         }
         Ok(destination)
@@ -75,6 +77,13 @@ impl Drop for Destination {
     fn drop(&mut self) {
         drop(fs::remove_file(&self.temporary));
     }
+}
+
+/// Whether the path names a file that is already open, like `/dev/stdout`. Paths such as `/dev/shm/a` name ordinary files.
+fn is_descriptor(path: &Path) -> bool {
+    let directory = path.parent().unwrap_or(path);
+    let is_of_process = directory.starts_with("/proc") && directory.ends_with("fd");
+    directory == Path::new("/dev") || directory == Path::new("/dev/fd") || is_of_process
 }
 
 fn create_hidden(temporary: &Path) -> io::Result<(File, Route)> {
