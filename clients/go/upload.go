@@ -82,7 +82,8 @@ type offer struct {
 	Offset     int64
 }
 
-// upload is a put of a file. The file can exist only after an attempt has sent the end of its body.
+// upload is a put of a file. The file can exist only after an attempt has sent the end of its body. The next one
+// must then resume it, since a new upload would replace the writes in between.
 type upload struct {
 	client *Client
 	call   call
@@ -92,7 +93,9 @@ type upload struct {
 	// isSpent means that the source cannot be sent again.
 	isSpent bool
 	outcome Outcome
-	result  Uploaded
+	// unanswered is the failure of an attempt that may have stored the file.
+	unanswered *Error
+	result     Uploaded
 }
 
 func (u *upload) run(ctx context.Context) (Uploaded, error) {
@@ -149,6 +152,10 @@ func (u *upload) attempt(ctx context.Context, server *server) *Error {
 	if err != nil {
 		return unreadable(err)
 	}
+	if u.unanswered != nil && resumed.ID == "" {
+		u.isSpent = true
+		return u.unanswered
+	}
 	request := u.withLength(u.source.length)
 	if u.offset = resumed.Offset; resumed.ID != "" {
 		request.params.Set("resume", resumed.ID)
@@ -170,6 +177,7 @@ func (u *upload) attempt(ctx context.Context, server *server) *Error {
 	case sent.end == io.EOF:
 		if failure.Outcome != NotWritten {
 			u.outcome = failure.Outcome
+			u.unanswered = failure
 		}
 	case sent.end != nil:
 		return unreadable(sent.end)

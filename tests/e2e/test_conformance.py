@@ -566,11 +566,13 @@ def test_pipe_is_sent_only_once(user: User, tmp_path: Path) -> None:
         assert db("delete_uploads", user.key()) == {"versions": 0, "unfinished": 1, "kept": 0}
 
 
-def test_upload_without_a_response_is_maybe_written(user: User, tmp_path: Path) -> None:
+def test_upload_without_a_response_is_maybe_written_and_not_repeated(user: User, tmp_path: Path) -> None:
     content = random_file(tmp_path / "source", 100)
     with Relay(user.fleet.admin, FILE_BYTES) as relay:
         relay.lost_response = b'"resumed"'
-        error = user.connect([relay.url], retry_ms=0).fails("put_file", user.key(), path=str(tmp_path / "source"))
+        # A retry would succeed at the second server.
+        db = user.connect([relay.url, user.fleet.urls[0]])
+        error = db.fails("put_file", user.key(), path=str(tmp_path / "source"))
     assert (error.kind, error.retry, stored_file(user)) == ("maybe_written", True, content)
 
 

@@ -109,6 +109,11 @@ impl Attempts {
         self.retry_for = Duration::ZERO;
     }
 
+    /// Makes an error final unless it says that nothing was written.
+    pub(crate) fn end_if_written(&mut self) {
+        self.idempotent = false;
+    }
+
     /// Decides how to continue after a failed attempt, or returns the call's final error.
     pub(crate) fn failed(
         &mut self,

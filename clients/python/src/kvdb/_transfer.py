@@ -73,6 +73,9 @@ class Upload:
         """Where the latest body began."""
         self._has_ended = False
         self._outcome: Outcome = "not_written"
+        self._unanswered: Error | None = None
+        """The failure of an attempt that may have stored the file."""
+        self._has_given_up = False
         self._refusals = 0
 
     async def run(self) -> Uploaded:
@@ -95,7 +98,8 @@ class Upload:
     def _may_repeat(self, error: Error) -> bool:
         # Another member may have space, but waiting will hardly free enough for a file.
         self._refusals += error.code in NO_SPACE
-        return not self._is_spent and self._outcome != "written" and self._refusals < len(self._transport.servers)
+        is_safe = not self._is_spent and self._outcome != "written" and not self._has_given_up
+        return is_safe and self._refusals < len(self._transport.servers)
 
     async def _prepare(self, server: Server, length: int | None) -> Sequence[Offer]:
         call = replace(self._call, method="POST", route="uploads", params={**self._call.params, "length": length})
@@ -109,6 +113,10 @@ class Upload:
                 params.update(resume=offer.id, offset=offer.offset, sha256=offer.sha256)
                 break
         else:
+            if self._unanswered:
+                # A new upload would replace the writes in between.
+                self._has_given_up = True
+                raise self._unanswered
             await source.run(source.rewind)
         self._offset = source.position
         self._has_ended = False
@@ -118,6 +126,7 @@ class Upload:
         except Error as error:
             if self._has_ended and error.outcome != "not_written":
                 self._outcome = error.outcome
+                self._unanswered = error
             elif self._is_spent and error.code is None and error.retry:
                 await self._raise_refusal(server)
             raise

@@ -11,7 +11,7 @@ use sha2::{Digest as _, Sha256};
 use super::{Observer, PIECE_BYTES};
 use crate::api::{ResumableUpload, ResumableUploads, Uploaded};
 use crate::client::ExtraHeader;
-use crate::problem::Code;
+use crate::problem::{Code, Outcome};
 use crate::retry::Attempts;
 use crate::url::Url;
 use crate::{ClientError, Database, WriteOptions, read_json};
@@ -44,10 +44,18 @@ impl Database {
         }
         let length = before.len();
         let mut furthest = 0;
+        let mut unanswered = None;
         let mut attempt = |attempts: &mut Attempts| {
             let url = self.file_write_url(key, options)?.with("length", length);
             let offers = self.prepare(key, Some(length), options)?;
             let resume = matching(&mut file, offers).map_err(unreadable)?;
+            if resume.is_none()
+                && let Some(error) = unanswered.take()
+            {
+                // The file may be stored, and a new upload would replace the writes in between.
+                attempts.end_if_written();
+                return Err(error);
+            }
             let url = match &resume {
                 None => url,
                 Some(upload) => url
@@ -62,6 +70,11 @@ impl Database {
                 observer: &mut *observer,
             };
             let result = self.send_body(key, &url, &mut unchanged, Some(length), options);
+            if let Err(error) = &result
+                && error.outcome != Outcome::NotWritten
+            {
+                unanswered = Some(error.clone());
+            }
             if unchanged.position > furthest {
                 furthest = unchanged.position;
                 attempts.progressed();
