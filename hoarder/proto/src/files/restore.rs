@@ -85,7 +85,7 @@ pub enum Restored {
 }
 
 /// Puts the lost versions back if the file has none, or with `overwrite` in place of those that it has now. Unless it replaces them
-/// in that way, it first tries to repair the damaged ones, and stops if that succeeds.
+/// in that way, it first tries to repair the damaged ones, and stops if that succeeds. A repair also needs `overwrite` beside a whole version.
 pub async fn restore<S: TrashStore>(
     store: &S,
     lost: &LostFile,
@@ -95,7 +95,7 @@ pub async fn restore<S: TrashStore>(
     let mut seen = Inventory::read(store, file).await?;
     let versions = seen.versions(store).await?;
     if lost.heads.is_empty() || !overwrite {
-        let repaired = repair(store, &seen).await?;
+        let repaired = repair(store, &seen, versions.is_empty() || overwrite).await?;
         if lost.heads.is_empty() || repaired == Restored::Written {
             return Ok(repaired);
         }
@@ -132,7 +132,11 @@ pub async fn restore<S: TrashStore>(
 }
 
 /// Writes the missing chunks of each version whose head is in place, if the trash has all of them.
-async fn repair<S: TrashStore>(store: &S, seen: &Inventory) -> Result<Restored, S::Error> {
+async fn repair<S: TrashStore>(
+    store: &S,
+    seen: &Inventory,
+    may_write: bool,
+) -> Result<Restored, S::Error> {
     let file = &seen.file;
     let mut outcome = Restored::NothingLost;
     for (id, stored) in &seen.uploads {
@@ -154,6 +158,9 @@ async fn repair<S: TrashStore>(store: &S, seen: &Inventory) -> Result<Restored, 
             head,
         };
         if version.has_chunks(&missing).await? {
+            if !may_write {
+                return Ok(Restored::HasVersion);
+            }
             version.rewrite(&missing).await?;
             outcome = Restored::Written;
         } else if outcome == Restored::NothingLost {

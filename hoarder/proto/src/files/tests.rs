@@ -551,6 +551,22 @@ fn undo_repairs_a_damaged_version_instead_of_restoring_an_earlier_one() {
 }
 
 #[test]
+fn undo_repairs_a_version_beside_a_whole_one_only_with_overwrite() {
+    let store = Memory::new();
+    let both = [[1, 2, 3], [4, 5, 6]];
+    let overlapping = || drop(store.put("/a", &content(both[1])));
+    let later = store.put_around(None, &content(both[0]), overlapping);
+    let prefix = format!("/a/kvdb-file-{}/", later.unwrap().id);
+    let mut keys = store.keys().into_iter();
+    let chunk = keys.find(|key| key.as_str().starts_with(&prefix)).unwrap();
+    run(store.write(vec![Op::delete(chunk)])).unwrap();
+    assert_eq!(store.undo(false), Restored::HasVersion);
+    assert!(store.has_versions(&both[1..]));
+    assert_eq!(store.undo(true), Restored::Written);
+    assert!(store.has_versions(&both));
+}
+
+#[test]
 fn call_without_a_quorum_has_no_conditions_and_its_own_uploads() {
     let elsewhere = Memory::new();
     let member = random_owner();
