@@ -67,6 +67,8 @@ pub(crate) struct Attempts {
     misconfigured: BTreeSet<usize>,
     /// An earlier attempt may have been written.
     unknown: bool,
+    /// Any error is a reason to try the next server.
+    fails_over: bool,
     started: Instant,
     deadline: Option<Deadline>,
     retry_for: Duration,
@@ -83,6 +85,7 @@ impl Attempts {
             tried: 0,
             misconfigured: BTreeSet::new(),
             unknown: false,
+            fails_over: false,
             started: Instant::now(),
             deadline: Deadline::of(url),
             retry_for,
@@ -104,9 +107,10 @@ impl Attempts {
         self.backoff.reset();
     }
 
-    /// Allows only the attempts that need no pause, that is, those at the servers that have not failed yet.
-    pub(crate) fn stop_waiting(&mut self) {
+    /// After a refusal that waiting will not change, allows one attempt at each of the other servers.
+    pub(crate) fn try_other_servers(&mut self) {
         self.retry_for = Duration::ZERO;
+        self.fails_over = true;
     }
 
     /// Makes an error final unless it says that nothing was written.
@@ -131,7 +135,8 @@ impl Attempts {
         self.tried += 1;
         self.misconfigured
             .extend(error.misconfigured.then_some(server));
-        if safe && !left.is_zero() && self.tried < self.servers && error.is_server_specific() {
+        let is_server_specific = self.fails_over || error.is_server_specific();
+        if safe && !left.is_zero() && self.tried < self.servers && is_server_specific {
             Ok(Retry::FailOver)
         } else if safe && error.retry && has_time && self.misconfigured.len() < self.servers {
             self.tried = 0;

@@ -138,6 +138,20 @@ fn truncated_body_stays_an_unfinished_upload() {
 }
 
 #[test]
+fn upload_goes_to_the_next_server_if_one_has_no_space() {
+    let (_full, full) = start_with("KVDB_STORE_QUOTAS_MIB", "d=1");
+    let node = TestNode::start();
+    let path = node.path("source");
+    let bytes = content(3 * CHUNK);
+    std::fs::write(&path, &bytes).unwrap();
+    let put = ["file", "put", "/a", path.to_str().unwrap()];
+    let (_, line) = failed(&kvdb(&full, &put, b""));
+    assert!(line.contains("quota"), "{line}");
+    stdout(kvdb(&format!("{full},{}", node.url()), &put, b""));
+    assert!(node.send("GET", FILE, &[], b"").body == bytes);
+}
+
+#[test]
 fn file_that_cannot_fit_is_refused_before_its_body() {
     let (_process, url) = start_with("KVDB_STORE_QUOTAS_MIB", "d=4");
     for (length, cause) in [(17_u64 << 30, "16 GiB"), (5 << 20, "quota")] {

@@ -86,7 +86,7 @@ impl Database {
             attempt(attempts).inspect_err(|error| {
                 // Another member may have space, but waiting will hardly free enough for a file.
                 if matches!(error.code(), Some(Code::DiskFull | Code::HistoryFull)) {
-                    attempts.stop_waiting();
+                    attempts.try_other_servers();
                 }
             })
         })
