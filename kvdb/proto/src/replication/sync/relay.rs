@@ -9,13 +9,15 @@
 
 use std::collections::VecDeque;
 
-use crdt::{ReplicaId, VersionVector};
+use crdt::{Backoff, ReplicaId, VersionVector};
 
 use crate::limits::replication::{RELAY_DELAY, RELAY_MEMORY, SYNC_QUIET, WIDE_ACK_DELAY};
 use crate::replication::Moment;
 
 /// How long a member may acknowledge none of the deferred blocks, while large blocks arrive.
 const LARGE_RELAY_DELAY: Moment = Moment::from_secs(1);
+/// How long such a member then gets blocks at once. It may have stalled briefly, or have no link to their author.
+const CUT_OFF: Backoff = Backoff::new(Moment::from_secs(4), Moment::from_secs(600));
 /// Above this many deferred commits, a member's progress no longer postpones the relay.
 const MAX_POSTPONED: usize = 4_096;
 
@@ -30,6 +32,9 @@ pub(super) struct Relay {
     prompt_until: Moment,
     /// Until this time, the peer is a member that is expected to get large blocks from their author.
     pub(super) large_until: Moment,
+    /// How often in a row the peer has not got those, and until when it is therefore not expected to.
+    large_misses: u32,
+    cut_off_until: Moment,
 
     /// In log order; bounded by the commits that fit into the delay, and by `MAX_POSTPONED`.
     deferred: VecDeque<Deferred>,
@@ -45,6 +50,7 @@ struct Deferred {
 impl Relay {
     pub(super) fn saw_other_source(&mut self) {
         self.lazy = true;
+        self.large_misses = 0;
     }
 
     pub(super) fn acknowledged(&mut self, now: Moment) {
@@ -68,7 +74,7 @@ impl Relay {
         is_live: bool,
         now: Moment,
     ) -> bool {
-        let expects_large = is_live && now < self.large_until;
+        let expects_large = is_live && self.expects_large(now);
         if is_live && !self.lazy && !expects_large {
             return false;
         }
@@ -106,14 +112,22 @@ impl Relay {
         let left = self.deferred.len();
         if left < before
             && left <= MAX_POSTPONED
-            && now < self.large_until
+            && self.expects_large(now)
             && let Some(first) = self.deferred.front_mut()
         {
             first.due = first.due.max(now + LARGE_RELAY_DELAY);
         }
         self.due().filter(|due| *due <= now)?;
+        if self.expects_large(now) {
+            self.cut_off_until = now + CUT_OFF.after(self.large_misses);
+            self.large_misses = self.large_misses.saturating_add(1);
+        }
         self.lazy = false;
         self.take(theirs)
+    }
+
+    fn expects_large(&self, now: Moment) -> bool {
+        (self.cut_off_until..self.large_until).contains(&now)
     }
 
     fn discard_covered(&mut self, theirs: &VersionVector) {

@@ -148,6 +148,12 @@ fn member_relays_a_large_block_only_to_a_member_that_makes_no_progress() {
     assert_eq!(world.block_senders(2), [0]);
     world.pass(SECOND);
     assert_eq!(world.block_senders(2), [0, 1]);
+
+    // The member is now taken to be cut off from the author.
+    world.log.clear();
+    world.put(0, db, "/next", 512 << 10);
+    world.pass(SECOND / 4);
+    assert!(world.block_senders(2).contains(&1));
 }
 
 #[test]
