@@ -51,7 +51,8 @@ impl SalvagedWrites {
         let path = shell_word(&self.path.to_string_lossy());
         let name = shell_word(name);
         format!(
-            "a repair or a rollback has removed values from {database}, and saved them; to write them again over their keys' current values, \
+            "a repair or a rollback has saved the previous values of {database}, which may still have them or newer ones, so compare \
+             first; to write them again over their keys' current values, \
              run `kvdb import {path} --db {database}` on a node that may write; then, or to do without them, run `kvdb salvage --dismiss {name}` here"
         )
     }
