@@ -396,9 +396,18 @@ impl SyncMachine {
             .min();
     }
 
+    /// Whether the engine has yet to process blocks that have arrived.
+    fn has_unmerged_blocks(&self, database: &DatabaseId) -> bool {
+        let ids = self.ranked_sessions(database);
+        let mut sessions = ids.iter().filter_map(|id| self.sessions.get(id));
+        sessions.any(|session| session.receiver.consumed < session.receiver.received)
+    }
+
     fn choose_supplier(&mut self, database: DatabaseId) -> Option<SessionId> {
         let mut spread = self.spreads.databases.remove(&database)?;
         let local = self.locals.get(&database)?.vv();
+        // This node's own delay is no reason to get large blocks from a second peer.
+        let is_behind = spread.large_until.is_some() && self.has_unmerged_blocks(&database);
         let supplier = |id| {
             let session = self
                 .sessions
@@ -409,7 +418,9 @@ impl SyncMachine {
             (!missing.is_empty() && !active(Mutation::AnnouncementIgnored)).then(|| Supplier {
                 session: id,
                 missing,
-                is_moving: self.is_within_frame(&session.peer) || self.takes_snapshot(&database),
+                is_moving: is_behind
+                    || self.is_within_frame(&session.peer)
+                    || self.takes_snapshot(&database),
                 is_reader: !self.access.is_writer(&session.peer, &database),
             })
         };
@@ -419,10 +430,8 @@ impl SyncMachine {
             .filter_map(supplier)
             .collect();
         let is_arriving = |dot: &Dot| {
-            spread
-                .origins
-                .author(&dot.replica)
-                .is_some_and(|it| self.is_within_frame(it))
+            let author = spread.origins.author(&dot.replica);
+            is_behind || author.is_some_and(|it| self.is_within_frame(it))
         };
         let chosen = spread.pulls.check(local, &suppliers, is_arriving, self.now);
         if chosen.is_some() {

@@ -129,6 +129,22 @@ fn node_with_two_peers_is_selective_while_large_blocks_arrive() {
 }
 
 #[test]
+fn node_that_is_slow_to_merge_large_blocks_does_not_pull_them_again() {
+    let (mut world, db) = mesh(3);
+    world.put(0, db, "/first", 512 << 10);
+    while world.step() {}
+    world.nodes[2].engine_hangs = true;
+    for n in 0..4 {
+        world.put(0, db, &format!("/{n}"), 512 << 10);
+    }
+    world.pass(9 * SECOND);
+    assert_eq!(world.pulled_by(2), [0_usize; 0]);
+    world.nodes[2].engine_hangs = false;
+    world.pass(15 * SECOND);
+    world.assert_equal(&db);
+}
+
+#[test]
 fn member_relays_a_large_block_only_to_a_member_that_makes_no_progress() {
     let (mut world, db) = mesh(3);
     for n in 0..3 {

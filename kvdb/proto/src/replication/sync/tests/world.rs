@@ -130,6 +130,8 @@ pub(super) struct Node {
     pub(super) stalled: BTreeSet<PeerId>,
     /// The store never finishes opening a view.
     pub(super) views_hang: bool,
+    /// No job runs, as if the disk had stalled.
+    pub(super) engine_hangs: bool,
     pub(super) jobs: Vec<Job>,
     pub(super) reports: Vec<Report>,
     pub(super) cut: Vec<(PeerId, DisconnectReason)>,
@@ -223,6 +225,7 @@ impl World {
             links: BTreeMap::new(),
             stalled: BTreeSet::new(),
             views_hang: false,
+            engine_hangs: false,
             jobs: Vec::new(),
             reports: Vec::new(),
             cut: Vec::new(),
@@ -564,7 +567,7 @@ impl World {
     pub(super) fn step(&mut self) -> bool {
         let mut choices = Vec::new();
         for (node, state) in self.nodes.iter().enumerate() {
-            if !state.jobs.is_empty() {
+            if !state.jobs.is_empty() && !state.engine_hangs {
                 choices.push(Step::Job { node });
             }
             for (&from, link) in &state.links {
