@@ -7,8 +7,8 @@ use harness::{TIMEOUT, stdout};
 use super::Limits;
 use super::lan::{Lan, Machine, poll};
 
-/// More than a memtable, so that most chunks are in blob files.
-const FILE_BYTES: usize = 100_000_000;
+/// A few chunks arrive twice before a peer becomes selective, which counts for more in a smaller file.
+const FILE_BYTES: usize = 200_000_000;
 
 fn disk_bytes(peer: &Machine) -> u64 {
     // `du` fails if the store deletes a file meanwhile, but still prints the total.
@@ -41,6 +41,9 @@ fn file_reaches_each_peer_once_and_its_space_returns_after_its_removal() {
     std::fs::write(&source, content).unwrap();
     peers[3].node.stop();
     peers[0].run(&format!("file put /video {}", source.display()));
+    for peer in &peers[1..3] {
+        peer.wait_equal(&peers[0]);
+    }
     peers[3].start("peer");
     for (number, peer) in peers.iter().enumerate().skip(1) {
         peer.wait_equal(&peers[0]);
