@@ -50,9 +50,9 @@ fn file_reaches_each_peer_once_and_its_space_returns_after_its_removal() {
         peer.bytes_when_idle();
         let received = peer.bytes() - peer.bytes_sent();
         assert!(received > size, "{received}");
-        // The headers of packets take about a twentieth.
+        // The interface also counts the headers of packets, which take at least a twenty-fifth.
         let what = format!("received by peer {number}");
-        limits.measure(&what, received, size * 11 / 10);
+        limits.measure(&what, received - size / 25, size * 11 / 10);
     }
     limits.check();
 
