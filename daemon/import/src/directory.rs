@@ -5,6 +5,7 @@ use std::io::{self, Read as _};
 use std::path::{MAIN_SEPARATOR, Path};
 
 use crdt::limits::MAX_VALUE_BYTES;
+use kvdb_platform::paths::check_file_name;
 use walkdir::WalkDir;
 
 use crate::Position;
@@ -48,6 +49,8 @@ pub(crate) fn read(root: &Path, out: &mut Collector<'_>) -> Result<(), Stop> {
 fn read_file(root: &Path, path: &Path) -> io::Result<Record> {
     let key = path.strip_prefix(root).ok().and_then(Path::to_str);
     let key = key.ok_or_else(|| io::Error::other("the name is not UTF-8; rename it"))?;
+    // Windows would open `a` for the name `a.`, which other systems can create.
+    Path::new(key).ancestors().try_for_each(check_file_name)?;
     let file = File::open(path)?;
     let size = file.metadata()?.len();
     if size > MAX_VALUE_BYTES as u64 {

@@ -8,6 +8,7 @@ use kvdb::backup::{RestoreOptions, verify as verify_it};
 use kvdb::internal::restore_while;
 use kvdb::internal::sharing::shared_databases;
 use kvdb::{BackupError, BackupInfo, PeerId};
+use kvdb_platform::paths::is_absolute_anywhere;
 use kvdb_platform::signals::{Interruption, die_of};
 
 use super::failure::{Exit, Failure};
@@ -67,7 +68,12 @@ pub(super) fn backup(args: &BackupArgs) -> Result<(), Failure> {
         .dir
         .as_deref()
         .ok_or_else(|| Failure::bad_input("missing backup directory; run `kvdb backup DIR`"))?;
-    let dir = std::path::absolute(dir).map_err(Failure::bad_input)?;
+    // The node may run on another system.
+    let dir = if dir.to_str().is_some_and(is_absolute_anywhere) {
+        dir.to_owned()
+    } else {
+        std::path::absolute(dir).map_err(Failure::bad_input)?
+    };
     let to = dir
         .to_str()
         .ok_or_else(|| Failure::bad_input("the directory's name is not UTF-8"))?;

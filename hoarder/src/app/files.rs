@@ -12,7 +12,7 @@ use hoarder_proto::internal::files::{
 };
 use kvdb::Prefix;
 use kvdb_platform::fs::copy_permissions;
-use kvdb_platform::paths::is_stream;
+use kvdb_platform::paths::{check_file_name, is_stream};
 use sha2::{Digest as _, Sha256};
 use tokio::fs::File;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncSeekExt as _, AsyncWriteExt as _};
@@ -96,6 +96,7 @@ impl Database {
         if old.as_ref().is_some_and(|it| !it.is_file()) || is_stream(path) {
             return Err(unwritable(std::io::Error::other("not a regular file")));
         }
+        check_file_name(path).map_err(unwritable)?;
         if old.is_some() {
             copy_permissions(path, &output, &temporary).map_err(unwritable)?;
         }

@@ -87,6 +87,14 @@ pub fn link_for_reading(original: &Path, link: &Path) -> io::Result<()> {
     system::link_for_reading(original, link)
 }
 
+/// Removes a directory of hard links to files that may be open under their other names. A missing directory is no error.
+pub fn remove_links(directory: &Path) -> io::Result<()> {
+    match system::remove_links(directory) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
+}
+
 /// Creates a file without a name in a directory, so that even a killed process leaves nothing behind. `None` where that is impossible.
 pub fn create_unnamed(directory: &Path) -> Option<File> {
     system::create_unnamed(directory)

@@ -1,5 +1,7 @@
 //! Standard locations, and the paths that are not ordinary files.
 
+use std::ffi::OsStr;
+use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::system;
@@ -44,6 +46,31 @@ pub fn is_standard_output(path: &Path) -> bool {
 pub fn is_file_name(name: &str) -> bool {
     let is_component = !matches!(name, "" | "." | "..") && !name.contains(['/', '\0']);
     is_component && (cfg!(unix) || is_windows_file_name(name))
+}
+
+/// Refuses a path whose last name the system would read as something else, such as `a.` or `a:b` on Windows.
+pub fn check_file_name(path: &Path) -> io::Result<()> {
+    match path.file_name().map(OsStr::to_string_lossy) {
+        Some(name) if !is_file_name(&name) => {
+            let reason = format!("Windows does not allow the name {name:?}; choose another one");
+            Err(io::Error::new(io::ErrorKind::InvalidFilename, reason))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Whether a path is absolute on Unix or on Windows, whichever system this is.
+pub fn is_absolute_anywhere(path: &str) -> bool {
+    match path.as_bytes() {
+        [b'/', ..] | [b'\\', b'\\', ..] => true,
+        [drive, b':', b'/' | b'\\', ..] => drive.is_ascii_alphabetic(),
+        _ => false,
+    }
+}
+
+/// The same path without the prefix `\\?\`, which `canonicalize` adds on Windows. RocksDB appends `/` to paths, and that prefix forbids it.
+pub fn plain(path: &Path) -> &Path {
+    dunce::simplified(path)
 }
 
 /// Windows reads drives, streams and devices into names, whatever their extension, and drops final dots and spaces.

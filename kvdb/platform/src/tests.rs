@@ -132,6 +132,16 @@ fn names_that_leave_a_directory_on_windows_are_refused() {
 }
 
 #[test]
+fn absolute_paths_of_both_systems_are_recognized() {
+    for path in ["/a", r"C:\a", "d:/a", r"\\server\share"] {
+        assert!(paths::is_absolute_anywhere(path), "{path}");
+    }
+    for path in ["", "a", "C:a", r"\a", "./C:/a"] {
+        assert!(!paths::is_absolute_anywhere(path), "{path}");
+    }
+}
+
+#[test]
 fn words_are_inert_in_both_shells_of_windows() {
     let quote = terminal::quote_for_windows;
     assert_eq!(quote(r"C:\data\a-1", true), r"C:\data\a-1");

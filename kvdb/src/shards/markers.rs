@@ -3,6 +3,8 @@
 use std::path::Path;
 use std::{fs, io};
 
+use kvdb_platform::fs::remove_links;
+
 /// The checkpoint from which a running backup copies.
 pub(crate) const CHECKPOINT: &str = "backup-view";
 /// Marks a directory that is being restored.
@@ -21,11 +23,6 @@ pub(crate) fn finish_restore(directory: &Path) -> bool {
 
 /// Removes a checkpoint, whose hard links would keep obsolete files on disk.
 pub(crate) fn remove_checkpoint(path: &Path) -> io::Result<()> {
-    for path in [path, &path.with_extension("tmp")] {
-        match fs::remove_dir_all(path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
-    }
-    Ok(())
+    remove_links(path)?;
+    remove_links(&path.with_extension("tmp"))
 }

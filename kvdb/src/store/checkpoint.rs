@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use kvdb_platform::paths::plain;
 use rocksdb::checkpoint::Checkpoint;
 
 use super::RocksStore;
@@ -15,7 +16,7 @@ impl RocksStore {
     /// # Errors
     /// The store cannot flush its memtables or create a link.
     pub(crate) fn checkpoint(&self, to: &Path) -> Result<(), StoreError> {
-        Checkpoint::new(self.0.inner.rocks())?.create_checkpoint(to)?;
+        Checkpoint::new(self.0.inner.rocks())?.create_checkpoint(plain(to))?;
         self.copy_corruption(to).map_err(StoreError::directory)
     }
 

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use kvdb_platform::paths::plain;
 use kvdb_proto::engine::internal::Space;
 use kvdb_proto::format::layout::{Family, Malformed};
 use kvdb_proto::limits::FLUSH_TRIES;
@@ -63,6 +64,7 @@ impl RocksStore {
     /// # Errors
     /// As [`RocksStore::open`], except that no loss is accepted and no format is migrated.
     pub fn open_read_only(path: &Path, options: &StoreOptions) -> Result<Self, StoreOpenError> {
+        let path = plain(path);
         let (directory, stage, format) = Directory::lock_shared(path)?;
         // No migration changes a record, so none has to run.
         migrate::steps(path, format, MIGRATIONS)?;
@@ -82,6 +84,7 @@ impl RocksStore {
         options: &StoreOptions,
         migrations: &'static [Migration],
     ) -> Result<Self, StoreOpenError> {
+        let path = plain(path);
         let (directory, stage, format) = Directory::lock(path)?;
         let steps = migrate::steps(path, format, migrations)?;
         // Remove leftover snapshot files before RocksDB writes anything, since they may have filled the disk.

@@ -164,6 +164,41 @@ def test_backup_is_verified_and_restored_in_directories_with_any_name(cluster: C
     assert attempt("backup", "verify", backups).returncode == 1
 
 
+def test_cli_backs_up_a_node_on_the_other_system(cluster: Cluster, tmp_path: Path) -> None:
+    for node_binary, cli, path in (BINARY, LINUX, windows_path(tmp_path / "a")), (LINUX, BINARY, tmp_path / "b"):
+        node = cluster.add()
+        node.start([node_binary], "peer")
+        node.put("/key", b"value")
+        run(cli, "backup", path, "--server", node.url)
+        assert "/key" in run(node_binary, "export", "--backup", path)
+
+
+def test_purge_finishes_after_a_backup_in_a_verbatim_directory(cluster: Cluster, tmp_path: Path) -> None:
+    secret = secrets.token_bytes(64)
+    peer = cluster.add()
+    peer.flags[1] = "\\\\?\\" + windows_path(peer.directory)
+    peer.start(command="peer")
+    peer.put("/secret", secret)
+    peer.cli("backup", windows_path(tmp_path / "backups"))
+    peer.cli("purge", "/secret", "--yes")
+    assert [path for path in peer.directory.rglob("*") if path.is_file() and secret in path.read_bytes()] == []
+
+
+def test_names_that_windows_would_change_are_refused(node: Node, tmp_path: Path) -> None:
+    (tmp_path / "dot").write_text("without")
+    (tmp_path / "dot.").write_text("with")
+    imported = attempt("import", windows_path(tmp_path), "--server", node.url)
+    assert imported.returncode != 0
+    assert 'the name "dot."' in imported.stderr
+    assert node.get("/dot.").status_code == 404
+
+    node.cli("file", "put", "/file", windows_path(tmp_path / "dot"))
+    for name in "copy.", "copy:stream":
+        refused = attempt("file", "get", "/file", windows_path(tmp_path / name), "--server", node.url)
+        assert (refused.returncode, f'the name "{name}"' in refused.stderr) == (2, True), refused.stderr
+    assert list(tmp_path.glob("copy*")) == []
+
+
 def test_second_node_in_a_directory_is_refused(cluster: Cluster) -> None:
     first = cluster.add()
     first.start(command="peer")

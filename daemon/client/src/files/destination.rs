@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use kvdb_platform::fs::{copy_permissions, create_unnamed, give_name, rename, sync_directory};
-use kvdb_platform::paths::is_stream;
+use kvdb_platform::paths::{check_file_name, is_stream};
 
 use crate::new_request;
 
@@ -38,6 +38,7 @@ impl Destination {
             let file = File::options().write(true).append(is_regular).open(path)?;
             (file, Route::Direct)
         } else {
+            check_file_name(path)?;
             create_hidden(&temporary)?
         };
         let destination = Self {

@@ -48,6 +48,10 @@ pub(crate) fn lock_readable(file: &File) -> io::Result<()> {
     file.lock()
 }
 
+pub(crate) fn remove_links(directory: &Path) -> io::Result<()> {
+    std::fs::remove_dir_all(directory)
+}
+
 pub(crate) fn link_for_reading(original: &Path, link: &Path) -> io::Result<()> {
     std::os::unix::fs::symlink(original, link)
 }

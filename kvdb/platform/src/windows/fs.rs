@@ -149,6 +149,34 @@ pub(crate) fn link_for_reading(original: &Path, link: &Path) -> io::Result<()> {
     })
 }
 
+/// Some file systems keep a deleted link until its file is closed under every name. The directory therefore first moves below
+/// `NAME.old`, which frees its own name at once.
+pub(crate) fn remove_links(directory: &Path) -> io::Result<()> {
+    let old = directory.with_extension("old");
+    if directory.exists() {
+        create_private_dir(&old)?;
+        let mut number = 0_u64;
+        while old.join(number.to_string()).exists() {
+            number += 1;
+        }
+        rename(directory, &old.join(number.to_string()))?;
+    }
+    for entry in fs::read_dir(&old)? {
+        let moved = entry?.path();
+        match fs::remove_dir_all(&moved) {
+            // Its links are deleted, and keep no file beyond its last use. A later call removes the empty directory.
+            Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => {}
+            // The caller must see that links remain.
+            Err(error) => return rename(&moved, directory).and(Err(error)),
+            Ok(()) => {}
+        }
+    }
+    match fs::remove_dir(&old) {
+        Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => Ok(()),
+        removed => removed,
+    }
+}
+
 pub(crate) fn create_unnamed(_directory: &Path) -> Option<File> {
     None
 }
