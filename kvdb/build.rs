@@ -1,36 +1,18 @@
-//! Keeps RocksDB safe on systems where its default build is not.
-//!
-//! A build for an Apple system is refused if RocksDB's syncs would stop at the drive's cache.
+//! Refuses a build for an Apple system in which RocksDB's syncs would stop at the drive's cache.
 //!
 //! RocksDB uses `F_FULLFSYNC` only if it is compiled with `HAVE_FULLFSYNC`. `librocksdb-sys` does not define that, and no crate can
 //! set flags for a dependency. This script therefore reads the same variables as that crate's, which runs again when one changes.
 
-use std::{env, fs, io};
+use std::env;
 
 const MACRO: &str = "HAVE_FULLFSYNC";
 const REASON: &str = "on Apple systems, a power failure can lose synced writes";
 
-fn main() -> io::Result<()> {
+fn main() {
     println!("cargo::rerun-if-changed=build.rs");
     if env::var("CARGO_CFG_TARGET_VENDOR").is_ok_and(|vendor| vendor == "apple") {
         check_rocksdb();
     }
-    if env::var("TARGET").is_ok_and(|target| target.ends_with("-windows-gnu")) {
-        link_runtime_thread_atexit()?;
-    }
-    Ok(())
-}
-
-/// With libstdc++'s `__cxa_thread_atexit`, a thread frees its `thread_local` objects before it runs their destructors, which corrupts
-/// the heap. The version in mingw-w64's runtime has the right order, so the linker must take that one before it reaches RocksDB.
-fn link_runtime_thread_atexit() -> io::Result<()> {
-    let directory = env::var("OUT_DIR").map_err(io::Error::other)?;
-    // A crate cannot pass flags to the linker of its dependents, but it can pass a linker script that is named like a library.
-    let script = "EXTERN(__cxa_thread_atexit)\nINPUT(-lmingw32)\n";
-    fs::write(format!("{directory}/libkvdb_thread_atexit.a"), script)?;
-    println!("cargo::rustc-link-search=native={directory}");
-    println!("cargo::rustc-link-lib=static:-bundle=kvdb_thread_atexit");
-    Ok(())
 }
 
 fn check_rocksdb() {

@@ -89,10 +89,6 @@ check_windows() {
     echo "dist: $binary needs$foreign; build it with scripts/cross.sh, or add a DLL that is part of Windows to $0" >&2
     exit 1
   fi
-  if x86_64-w64-mingw32-nm "$binary" 2>/dev/null | grep _ZZ19__cxa_thread_atexit >/dev/null; then
-    echo "dist: $binary has libstdc++'s __cxa_thread_atexit, which corrupts the heap; see kvdb/build.rs" >&2
-    exit 1
-  fi
   grep -qaF "$version" "$binary" || { echo "dist: $binary is not kvdb $version, the version of this checkout" >&2 && exit 1; }
 }
 

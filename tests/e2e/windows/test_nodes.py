@@ -17,6 +17,7 @@ from cluster import BINARY, ENVIRONMENT, ROOT, TIMEOUT, Cluster, Node, run, serv
 from windows.wine import AWKWARD_NAME, LINUX, VENV, WORK, Console, console, stop, windows_path
 
 KILLS = 5
+RESTARTS = 20
 WRITERS = 8
 
 
@@ -125,6 +126,16 @@ def test_confirmed_writes_survive_kills_under_load(cluster: Cluster) -> None:
         assert [key for key, value in confirmed.items() if stored.get(key) != value] == []
     stop(peer)
     run(BINARY, "verify", "--data-dir", peer.directory)
+
+
+def test_node_with_tables_restarts_repeatedly(cluster: Cluster) -> None:
+    """RocksDB opens tables on threads that end at once, which runs the destructors of their thread-local objects."""
+    peer = cluster.add()
+    for number in range(RESTARTS):
+        peer.start(command="peer")
+        peer.put(f"/{number}", b"value")
+        assert peer.get("/0").content == b"value"
+        stop(peer)
 
 
 def test_backup_is_verified_and_restored_in_directories_with_any_name(cluster: Cluster) -> None:

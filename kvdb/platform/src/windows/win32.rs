@@ -509,3 +509,30 @@ pub(super) fn detach_standard_input() -> io::Result<()> {
     // SAFETY: no handle is closed, and the standard library reads a null handle as empty.
     check(unsafe { SetStdHandle(STD_INPUT_HANDLE, null_mut()) })
 }
+
+/// Keeps RocksDB's threads from corrupting the heap when they end.
+///
+/// With mingw-w64, an ending thread runs one cleanup for each pthread key, in the order in which the keys were created. GCC's emulated
+/// thread-local storage frees the `thread_local` objects in one, and libstdc++ runs their destructors in another. The first use of an
+/// object would create the keys in that wrong order. Registering a destructor before the C++ initializers creates libstdc++'s key first.
+#[cfg(all(feature = "net", target_env = "gnu"))]
+#[used]
+#[unsafe(link_section = ".CRT$XCU")]
+static ORDER_THREAD_CLEANUP: extern "C" fn() = {
+    unsafe extern "C" {
+        fn __cxa_thread_atexit(
+            destructor: extern "C" fn(*mut c_void),
+            object: *mut c_void,
+            library: *mut c_void,
+        ) -> std::ffi::c_int;
+    }
+
+    extern "C" fn do_nothing(_object: *mut c_void) {}
+
+    extern "C" fn register() {
+        // SAFETY: the destructor ignores its object, and no library needs to stay loaded.
+        unsafe { __cxa_thread_atexit(do_nothing, null_mut(), null_mut()) };
+    }
+
+    register
+};
