@@ -8,6 +8,7 @@ import json
 import operator
 import os
 import secrets
+import signal
 import socket
 import subprocess
 import threading
@@ -1269,7 +1270,7 @@ def test_stopping_peer_ends_a_wait_for_its_writes(cluster: Cluster) -> None:
     peer = start_peer(cluster, "laptop")
     peer.put("/unsent", b"")
     assert peer.process
-    threading.Timer(2, peer.process.terminate).start()
+    threading.Timer(2, peer.process.send_signal, [signal.SIGINT]).start()
     assert peer.request("GET", "wait", params={"sent": "true", "timeout_ms": RETRY_MS}).json()["code"] == "closed"
 
 

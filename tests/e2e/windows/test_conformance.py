@@ -7,10 +7,12 @@ import pytest
 
 import test_conformance as suite
 from cluster import ROOT
+from conformance import faults
 from conformance.driver import Driver
+from conformance.faults import Fleet
 from conformance.packages import Packages
-from test_conformance import cancellers, fleet, user, users  # noqa: F401
-from windows.wine import PYTHON, RUST_DRIVER
+from test_conformance import User, cancellers, fleet, user, users  # noqa: F401
+from windows.wine import LINUX, PYTHON, RUST_DRIVER
 
 LEFT_OUT = {
     # `kvdb lock` refuses to run.
@@ -24,6 +26,15 @@ assert vars(suite).keys() >= LEFT_OUT
 globals().update(
     {name: case for name, case in vars(suite).items() if name.startswith("test_") and name not in LEFT_OUT}
 )
+
+
+def test_overload_is_reported_waited_out_or_avoided(users: list[User], fleet: Fleet) -> None:  # noqa: F811
+    """The overloaded member runs on Linux. Windows has no file limit to lower, and Wine stalls under thousands of sockets."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(faults, "LAUNCHER", [*faults.LAUNCHER[:-1], str(LINUX)])
+        suite.test_overload_is_reported_waited_out_or_avoided(users, fleet)
+    with fleet.fault("kill", fleet.nodes[0]):
+        pass
 
 
 @pytest.fixture(scope="module")

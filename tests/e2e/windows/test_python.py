@@ -10,13 +10,16 @@ import kvdb
 import pytest
 
 from cluster import TIMEOUT, Cluster, Node, is_listening, run, wait_until
-from windows.wine import AWKWARD_NAME, LINUX, VENV, Console, console, windows_path
+from windows.wine import AWKWARD_NAME, LINUX, PYTHON, VENV, Console, console, windows_path
+
+
+def program_text(code: str) -> str:
+    return "import os, sys, time, kvdb\n" + textwrap.dedent(code)
 
 
 @contextmanager
 def python(code: str, *arguments: str) -> Iterator[Console]:
-    code = "import os, sys, time, kvdb\n" + textwrap.dedent(code)
-    with console("wine", VENV / "Scripts/python.exe", "-I", "-u", "-c", code, *arguments) as program:
+    with console("wine", VENV / "Scripts/python.exe", "-I", "-u", "-c", program_text(code), *arguments) as program:
         yield program
 
 
@@ -71,7 +74,8 @@ def test_node_ends_when_python_is_killed_and_keeps_its_writes(tmp_path: Path) ->
         time.sleep(600)
     """
     directory = windows_path(tmp_path / "data")
-    with python(code, directory) as program:
+    # The environment's python.exe would end all of the program's children with it.
+    with console(*PYTHON, "-u", "-c", program_text(code), directory) as program:
         pid, other, url = program.read_line().split()
         port = urlsplit(url).port
         assert port
@@ -140,6 +144,8 @@ def test_blocking_client_leaves_ctrl_c_to_the_event_loop_of_its_program(node: No
 def test_start_checks_who_can_use_the_directory(tmp_path: Path) -> None:
     """Wine derives a directory's access control list from its mode."""
     code = """
+        import logging
+        logging.basicConfig()
         try:
             kvdb.start(sys.argv[1]).close()
         except kvdb.Error as error:
