@@ -192,6 +192,14 @@ assert db._process.status == 0
         assert process.communicate(timeout=TIMEOUT)[0] == "done\n"
 
 
+def test_death_of_the_node_fails_its_watches_and_maps(directory: Path) -> None:
+    with kvdb.start(directory) as db, db.watch("/", start="now") as watch, db.local_map("/") as local:
+        threading.Timer(0.5, os.kill, [node_pids(directory)[0], signal.SIGKILL]).start()
+        for read in lambda: list(watch), lambda: len(local), lambda: db.get("/key"):
+            with pytest.raises(kvdb.Error, match="was killed by signal 9; start the node again"):
+                read()
+
+
 def test_death_of_the_node_is_logged(directory: Path, caplog: pytest.LogCaptureFixture) -> None:
     with kvdb.start(directory) as db:
         os.kill(node_pids(directory)[0], signal.SIGKILL)

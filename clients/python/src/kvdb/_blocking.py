@@ -45,6 +45,11 @@ class Runner:
     def forked(self) -> bool:
         return self._pid != os.getpid()
 
+    def check_failure(self) -> None:
+        """Raises if the client was closed although the program did not ask for that."""
+        if self._transport.failure:
+            raise Error(self._transport.closed_message)
+
     def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         try:
             future = self._submit(work)
@@ -56,7 +61,7 @@ class Runner:
             return future.result()
         except concurrent.futures.CancelledError:
             # `AsyncClient.close` has ended every request, so this call was between two.
-            raise Error("the client is closed") from None
+            raise Error(self._transport.closed_message) from None
         finally:
             future.cancel()
 
@@ -65,7 +70,7 @@ class Runner:
             raise Error(FORKED)
         with self._lock:
             if self.closed:
-                raise Error("the client is closed")
+                raise Error(self._transport.closed_message)
             if self._running is None:
                 loop = new_event_loop()
                 thread = threading.Thread(target=self._serve, args=[loop], name="kvdb", daemon=True)
@@ -162,11 +167,12 @@ class Events[Inner](Blocking[Inner]):
         try:
             return self._runner.run(within(self._limit, work, self._hint))
         except StopAsyncIteration:
-            raise StopIteration from None
+            pass
         except Error:
-            if self._runner.closed:
-                raise StopIteration from None
-            raise
+            if not self._runner.closed:
+                raise
+        self._runner.check_failure()
+        raise StopIteration
 
 
 class Watch(Events[AsyncWatch]):

@@ -207,7 +207,7 @@ class AsyncLocalMap(View):
     def _current(self) -> Contents:
         self._transport.check_process()
         if self._task.cancelled():
-            raise Error("the map is closed")
+            raise Error(self._transport.closed_message if self._transport.failure else "the map is closed")
         if self._task.done():
             self._task.result()
         return self._mirror.contents

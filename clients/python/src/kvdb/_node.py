@@ -81,15 +81,19 @@ class NodeClient(Client):
         super().__init__(url, database=database, token=token)
         self._process = process
         # Calls then fail at once. Except on Linux, another user could also take the port of a dead node.
-        process.on_death = super().close
+        process.on_death = self._close_after_death
         self.url = url
         self.token = token
         self._node_database = database
 
+    def _close_after_death(self, ending: str) -> None:
+        self._inner._transport.failure = f"{ending}; start the node again"
+        super().close()
+
     def _dag(self) -> Dag:
         # Another user may have taken the port of a node that has stopped.
         if self._runner.closed or self._process.status is not None:
-            raise Error("the client is closed")
+            raise Error(self._inner._transport.closed_message)
         return Dag(self.url, self.token, self._node_database)
 
     def block(self, cid: str) -> bytes | None:

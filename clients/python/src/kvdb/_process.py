@@ -83,7 +83,7 @@ class Process:
         self.url: str | None = None
         self.attached_token: str | None = None
         """The token of the node, if another process runs it."""
-        self.on_death: Callable[[], None] = lambda: None
+        self.on_death: Callable[[str], None] = lambda _: None
         self._pid = os.getpid()
         self._messages: deque[str] = deque(maxlen=MAX_ERROR_LINES)
         self._ready_or_exited = threading.Event()
@@ -140,9 +140,10 @@ class Process:
         self._node.wait()
         self._ready_or_exited.set()
         if self.url and not self._stopping:
-            self.on_death()
             subject = "the node" if self.attached_token is None else "the process that was attached to the node"
-            log(logging.ERROR, self.explain(f"{subject} at {self.url} {self.ending}"))
+            ending = f"{subject} at {self.url} {self.ending}"
+            self.on_death(ending)
+            log(logging.ERROR, self.explain(ending))
 
     def wait_started(self, timeout: float) -> None:
         """Waits until the node has a URL or has exited."""

@@ -153,6 +153,8 @@ class Transport:
         self.cleanup_slots = asyncio.Semaphore(MAX_CLEANUP_RETRIES)
         self._calls = 0
         self._closed = False
+        self.failure: str | None = None
+        """Why the client was closed, if the program did not ask for that."""
         self._pid: int | None = None
 
     @property
@@ -166,7 +168,11 @@ class Transport:
 
     def check_open(self) -> None:
         if self._closed:
-            raise Error("the client is closed")
+            raise Error(self.closed_message)
+
+    @property
+    def closed_message(self) -> str:
+        return f"the client is closed, because {self.failure}" if self.failure else "the client is closed"
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Runs a task until it ends or the transport closes."""
@@ -455,7 +461,7 @@ class Transport:
         except OSError as error:
             cause = "it stopped responding" if isinstance(error, TimeoutError) else str(error) or type(error).__name__
             if self._closed:
-                raise Error("the client is closed", None, "maybe_written" if sent else "not_written") from None
+                raise Error(self.closed_message, None, "maybe_written" if sent else "not_written") from None
             if timeout.expired():
                 raise call.deadline.expired(server.url, "maybe_written" if sent else "not_written") from None
             if is_tls_refusal(error):
