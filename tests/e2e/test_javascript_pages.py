@@ -216,4 +216,4 @@ def test_notebook_keeps_concurrent_edits_undoes_and_shares_attachments(
     expect(other.get_by_label("Text")).to_have_value("tea and eggs")
     wait_for_laptop("tea and eggs")
     click(other, "Share")
-    expect(other.locator("output")).to_contain_text("does not own")
+    expect(other.locator("output")).to_contain_text("only the owner")

@@ -119,7 +119,7 @@ def test_two_users_keep_concurrent_edits_undo_and_share_attachments(start: Start
     assert reach.startswith("the ticket works")
     assert desktop.enter(f"join {ticket}") == ""
     assert desktop.enter("list") == "shopping\n"
-    assert "does not own" in desktop.enter("share")
+    assert "only the owner" in desktop.enter("share")
     assert desktop.enter("fetch shopping photo.png copy.png") == ""
     assert (tmp_path / "copy.png").read_bytes() == PHOTO
 

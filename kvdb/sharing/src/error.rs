@@ -222,7 +222,7 @@ pub enum GroupError {
     },
     /// A group gets its owner only when it is founded.
     #[error(
-        "{0} already has a group that this node does not own; if it has an owner, ask the owner for a ticket. To found another group, add `--new-group`, and move the others with `kvdb subscribe TICKET --leave-group`"
+        "{0} already has a group without an owner; share it without `--owned`. To found an owned group instead, add `--new-group`, and move the others with `kvdb subscribe TICKET --leave-group`"
     )]
     AlreadyFounded(DatabaseName),
     /// The group would be left without its owner.

@@ -249,6 +249,11 @@ impl Group {
         &self.record.roster
     }
 
+    /// Whether any node is the group's owner.
+    pub fn has_owner(&self) -> bool {
+        self.roster().charter.owner.is_some()
+    }
+
     /// Whether this node is the group's owner.
     pub fn is_owner(&self) -> bool {
         self.roster().charter.owner == Some(self.me)

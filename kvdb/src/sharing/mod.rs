@@ -60,7 +60,7 @@ pub struct ShareOptions {
     /// others follow with [`SubscribeOptions::leave_group`]. Each call with this option founds another group.
     pub new_group: bool,
     /// Makes this node the owner of the group that the call founds: only it admits, restricts, removes and purges. The call fails if
-    /// the database already has a group that this node does not own.
+    /// the database already has a group without an owner, or with another one.
     pub owned: bool,
 }
 
@@ -188,7 +188,8 @@ impl Groups {
             .as_ref()
             .filter(|group| !options.new_group && (group.is_subscribed() || !has_copy));
         let generation = match group {
-            Some(group) if options.owned && !group.is_owner() => {
+            // In a group with an owner, another node is refused as it is without the option.
+            Some(group) if options.owned && !group.has_owner() => {
                 return Err(GroupError::AlreadyFounded(name.clone()));
             }
             Some(group) => group.database().1,

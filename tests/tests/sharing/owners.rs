@@ -38,7 +38,7 @@ fn other_writers_write_but_do_not_govern() {
         );
     }
     assert_eq!(run(&b, "get /k"), "x");
-    assert!(fails(&b, "share notes --owned", 2).contains("--new-group"));
+    assert!(fails(&b, "share notes --owned", 2).contains("only the owner"));
     assert!(fails(&owner, "unsubscribe notes", 2).contains("--force"));
     run(&c, "unsubscribe notes");
     run(&owner, "unsubscribe notes --force");
