@@ -68,11 +68,12 @@ export class Session {
     return this.seesSubscribers && Boolean(this.node?.listen.length) && isUnused;
   }
 
-  /** The database to show unless the user has chosen one. The node may not know the size of a closed one. */
+  /** The largest database, which is shown unless the user has chosen one. The node may not know the size of a closed one. */
   get mainDatabase() {
     const others = this.databases.filter((name) => name !== "default");
     const all = this.databases.includes("default") ? ["default", ...others] : others;
-    const withKeys = all.find((name) => this.keyCounts.get(name));
+    const size = (/** @type {string} */ name) => this.keyCounts.get(name) ?? 0;
+    const withKeys = all.toSorted((one, other) => size(other) - size(one)).find(size);
     return withKeys ?? all.find((name) => this.keyCounts.get(name) !== 0) ?? others[0] ?? all[0];
   }
 
