@@ -262,7 +262,8 @@ export class Client {
    * Subscribes to a ticket's database, or without one resumes this database, and waits until it has caught up.
    *
    * The client keeps using its own database; the result names the ticket's. After the timeout or at an obstacle, the error
-   * has the code `not_caught_up`, and the download continues.
+   * has the code `not_caught_up`, and the download continues. If no writer has responded by then, it is a `MaybeWritten`.
+   * A text that is no ticket is taken as the name of a database.
    */
   async subscribe(ticket?: string, options: groups.SubscribeOptions = {}): Promise<groups.Subscription> {
     return groups.subscribe(this.#transport, ticket ?? this.#transport.database, options);

@@ -7,6 +7,8 @@ import { checkedMs, checkOptions, encodeConditions } from "./model.js";
 import type { Transport } from "./transport.js";
 import { after, now } from "./waiting.js";
 
+const TICKET_PREFIX = "kvdbticket";
+const NO_TICKET = `the text is no ticket, which starts with ${TICKET_PREFIX}, so it was taken as the name of a database`;
 /** Lets a call with a timeout of 0 succeed. */
 const MIN_CONFIRM_MS = 1000;
 /** A writer that connects just after a reader removes most obstacles. */
@@ -138,7 +140,8 @@ export async function subscribe(
   const call = { method: "POST", route: "/v1/subscriptions", body, signal };
   const status = await within<Subscription & { offline?: boolean }>(transport, limitMs, call);
   if (!status) {
-    const message = `not subscribed within ${timeoutMs} ms, but that may still succeed; check that a writer is reachable`;
+    const advice = ticket.includes(TICKET_PREFIX) ? "check that a writer is reachable" : NO_TICKET;
+    const message = `not subscribed within ${timeoutMs} ms, but that may still succeed; ${advice}`;
     throw new MaybeWritten(message, { retry: true });
   }
   return status.offline ? status : catchUp(transport, status, giveUp, signal);

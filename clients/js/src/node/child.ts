@@ -99,7 +99,9 @@ export class Child {
       : exitCode === null
         ? state
         : `exited with status ${exitCode}`;
-    return this.#messages.length ? `${ending}: ${this.#messages.join("\n")}` : ending;
+    // The node's messages do not explain a kill from outside.
+    if (signalCode === "SIGKILL" || !this.#messages.length) return ending;
+    return `${ending}: ${this.#messages.join("\n")}`;
   }
 
   /** Says whether the child keeps this process from exiting. */

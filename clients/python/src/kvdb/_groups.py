@@ -16,6 +16,8 @@ from ._transport import JSON, Call, Params, Transport
 MIN_CONFIRM_TIME = 1.0  # Lets a call with a timeout of 0 succeed.
 OBSTACLE_GRACE = 2.0  # A writer that connects just after a reader removes most obstacles.
 POLL_INTERVAL = 0.1
+TICKET_PREFIX = "kvdbticket"
+NO_TICKET = f"the text is no ticket, which starts with {TICKET_PREFIX}, so it was taken as the name of a database"
 
 
 class Ticket(str):
@@ -170,7 +172,8 @@ class Groups:
     ) -> Subscription:
         """Subscribes to a ticket's database, or resumes this one after `pause` or `unsubscribe`, and waits to catch up.
 
-        The client keeps using its own database, so create it with the name of the ticket's. With `merge`, the server's own
+        A text that is no ticket is taken as the name of a database. The client keeps using its own database; the result
+        names the ticket's. With `merge`, the server's own
         values under that name become the group's. After `timeout`, or at an obstacle, the call raises an `Error`
         with the code `not_caught_up`, and the download continues. If the server already has the ticket's database and
         reaches no subscriber, the call returns with `caught_up` false.
@@ -187,7 +190,9 @@ class Groups:
             async with asyncio.timeout(max(limit, MIN_CONFIRM_TIME) if 0 < limit < math.inf else None):
                 response = await self._ask_peer("POST", "/v1/subscriptions", body=request)
         except TimeoutError:
-            message = f"not subscribed within {limit} s, but that may still succeed; check that a writer is reachable"
+            is_name = ticket is not None and TICKET_PREFIX not in ticket
+            advice = NO_TICKET if is_name else "check that a writer is reachable"
+            message = f"not subscribed within {limit} s, but that may still succeed; {advice}"
             raise MaybeWritten(message, None, "maybe_written", True) from None
         status = decode_subscription(response)
         return status if response.get("offline") else await self._catch_up(status, give_up)
