@@ -150,6 +150,7 @@ def test_start_names_its_obstacle(launch: Launch, tmp_path: Path) -> None:
     assert "not on PATH" in launch(path=tmp_path).start(tmp_path / "data")
     assert "listen must be" in application.start(tmp_path / "data", listen="localhost")
     assert "misspelt" in application.start(tmp_path / "data", settings="misspelt = 1")
+    assert "remove http.listen" in application.start(tmp_path / "data", settings='http.listen = "127.0.0.1:1"')
     (tmp_path / "open").mkdir()
     (tmp_path / "open").chmod(0o777)
     assert "other users can write" in application.start(tmp_path / "open")

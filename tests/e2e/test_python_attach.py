@@ -15,7 +15,7 @@ from typing import Any
 import kvdb
 import pytest
 
-from cluster import BINARY, ROOT, TIMEOUT, program, wait_until
+from cluster import BINARY, ROOT, TIMEOUT, program, run, wait_until
 from test_python_node import node_pids, value
 
 OPTIONS: dict[str, Any] = {"listen": "127.0.0.1:0", "settings": "p2p.mdns = false"}
@@ -255,6 +255,22 @@ def test_other_durability_is_refused(directory: Path) -> None:
         assert not failure.value.retry
         db.put("/key", "v")
     assert node_pids(directory) == []
+
+
+def test_other_settings_are_refused_but_none_attach(directory: Path) -> None:
+    with start(directory) as db:
+        with pytest.raises(kvdb.Error, match="give all processes the same settings"):
+            kvdb.start_peer(directory, listen="127.0.0.1:0", settings="p2p.mdns = false\nstore.trash = false")
+        with kvdb.start_peer(directory, listen="127.0.0.1:0") as attached:
+            assert attached.url == db.url
+
+
+def test_cli_finds_the_peer_by_its_directory(directory: Path) -> None:
+    with start(directory) as db:
+        db.put("/key", "mine")
+        assert run(BINARY, "get", "/key", KVDB_DATA_DIR=str(directory)) == "mine"
+        link = run(BINARY, "console", "--print", KVDB_DATA_DIR=str(directory))
+        assert link.strip() == f"{db.url}/ui/#token={db.token}"
 
 
 @pytest.mark.parametrize("order", [(kvdb.start, start), (start, kvdb.start)], ids=["private", "peer"])

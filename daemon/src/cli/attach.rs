@@ -4,25 +4,24 @@ use std::sync::Arc;
 
 use kvdb_client::Client;
 use kvdb_client::api::DatabaseSettings;
+use sha2::{Digest as _, Sha256};
 
 use super::failure::Failure;
 use super::output::print_bytes;
 use super::owner::StopRequests;
-use super::owners::Share;
+use super::owners::{Share, Terms};
 use crate::config::DaemonConfig;
 use crate::rendezvous::LocalNode;
 
 /// Prints `attached URL TOKEN`, and runs until the owner releases the peer, or the node exits.
-pub(super) fn run(share: Share, node: &LocalNode, config: &DaemonConfig) -> Result<(), Failure> {
+pub(super) fn run(
+    share: Share,
+    node: &LocalNode,
+    config: &DaemonConfig,
+    wanted: &Terms,
+) -> Result<(), Failure> {
     let failed = |error| Failure::retry(format!("cannot attach to the running peer: {error}"));
-    // The other settings are the node's too, but only this one could weaken a write in silence.
-    let running = share.durability().map_err(failed)?;
-    let wanted = durability(config);
-    if running != wanted {
-        return Err(Failure::bad_input(format!(
-            "another process runs this peer with the durability {running}, not {wanted}; give all processes the same durability"
-        )));
-    }
+    check_agreement(&share.terms().map_err(failed)?, wanted)?;
     let token = node.token.as_deref().unwrap_or_default();
     let client = Client::new([node.url.clone()])?.with_token(token);
     for name in &config.base.databases {
@@ -43,11 +42,31 @@ pub(super) fn run(share: Share, node: &LocalNode, config: &DaemonConfig) -> Resu
     })
 }
 
-/// The default durability, as its setting spells it.
-pub(super) fn durability(config: &DaemonConfig) -> String {
-    let text = match config.durability {
+/// A process that gives no settings takes those of the node. The durability is always compared, since it could weaken a write in silence.
+fn check_agreement(running: &Terms, wanted: &Terms) -> Result<(), Failure> {
+    if running.durability != wanted.durability {
+        return Err(Failure::bad_input(format!(
+            "another process runs this peer with the durability {}, not {}; give all processes the same durability",
+            running.durability, wanted.durability
+        )));
+    }
+    if !wanted.settings.is_empty() && running.settings != wanted.settings {
+        return Err(Failure::bad_input(
+            "another process runs this peer with other settings; give all processes the same settings, or stop that process",
+        ));
+    }
+    Ok(())
+}
+
+/// The terms of a process with this configuration, which includes the text `settings` from its owner.
+pub(super) fn terms(config: &DaemonConfig, settings: Option<&str>) -> Terms {
+    let durability = match config.durability {
         Some(barrier) => format!("{barrier:?}"),
         None => format!("{:?}", config.base.node.durability),
     };
-    text.to_lowercase()
+    let settings = settings.filter(|text| !text.is_empty());
+    Terms {
+        durability: durability.to_lowercase(),
+        settings: settings.map_or_default(|text| hex::encode(Sha256::digest(text))),
+    }
 }

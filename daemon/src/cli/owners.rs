@@ -18,8 +18,8 @@ use crate::rendezvous::{LocalNode, Published};
 const DIRECTORY: &str = "owners";
 const ALL: &str = "all.lock";
 const NODE: &str = "node.lock";
-/// The node's default durability, as text.
 const DURABILITY: &str = "durability";
+const SETTINGS: &str = "settings";
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// One owner's hold on the peer.
@@ -28,6 +28,14 @@ pub(super) struct Share {
     all: File,
     /// Locked if this process runs the node.
     node: File,
+}
+
+/// The options with which an attaching process must agree.
+pub(super) struct Terms {
+    /// The node's default durability, as its setting spells it.
+    pub(super) durability: String,
+    /// A hash of the owner's settings, which may contain secrets. Empty if the owner gave none.
+    pub(super) settings: String,
 }
 
 /// What a process does for its owner.
@@ -63,9 +71,10 @@ impl Share {
         &self,
         url: String,
         token: String,
-        durability: &str,
+        terms: &Terms,
     ) -> io::Result<Option<Published>> {
-        std::fs::write(self.directory.join(DURABILITY), durability)?;
+        std::fs::write(self.directory.join(DURABILITY), &terms.durability)?;
+        std::fs::write(self.directory.join(SETTINGS), &terms.settings)?;
         let node = LocalNode {
             directory: self.directory.clone(),
             url,
@@ -76,8 +85,11 @@ impl Share {
     }
 
     /// What the node has published.
-    pub(super) fn durability(&self) -> io::Result<String> {
-        std::fs::read_to_string(self.directory.join(DURABILITY))
+    pub(super) fn terms(&self) -> io::Result<Terms> {
+        Ok(Terms {
+            durability: std::fs::read_to_string(self.directory.join(DURABILITY))?,
+            settings: std::fs::read_to_string(self.directory.join(SETTINGS))?,
+        })
     }
 
     /// Releases the hold of the node's own process, and returns whether it was the last.
@@ -115,6 +127,11 @@ impl Share {
         let probe = open_lock(&self.directory.join(ALL))?;
         Ok(!is_acquired(probe.try_lock())? && is_acquired(probe.try_lock_shared())?)
     }
+}
+
+/// The embedded peer that runs in a data directory.
+pub(super) fn embedded_node(data_directory: &Path) -> Option<LocalNode> {
+    LocalNode::find(&data_directory.join(DIRECTORY))
 }
 
 fn open_lock(path: &Path) -> io::Result<File> {

@@ -176,7 +176,10 @@ pub(super) fn run(args: RunArgs) -> Result<(), Failure> {
     if args.owner_token.is_some() {
         match Share::take(&config.base.node.data_dir) {
             Ok((own, Role::Run)) => share = Some(Arc::new(own)),
-            Ok((own, Role::Attach(node))) => return attach::run(own, &node, &config),
+            Ok((own, Role::Attach(node))) => {
+                let terms = attach::terms(&config, args.owner_settings.as_deref());
+                return attach::run(own, &node, &config, &terms);
+            }
             // A start must work on a full disk.
             Err(error) => config.warnings.push(format!("{CANNOT_SHARE}: {error}")),
         }
@@ -263,6 +266,11 @@ pub(super) fn configuration(args: RunArgs) -> Result<DaemonConfig, Failure> {
     let text = args.owner_settings.unwrap_or_default();
     let owners = Settings::parse(&text, "".as_ref())
         .map_err(|error| Failure::bad_input(format!("settings: {error}")))?;
+    if owners.has_http_listen() {
+        return Err(Failure::bad_input(
+            "remove http.listen from settings; the client controls that for its node",
+        ));
+    }
     let mut settings = args.flags.over(owners.over(file));
     if args.mode != Mode::Run {
         settings = settings.with_default_data_dir();
@@ -303,7 +311,7 @@ async fn serve(
     // Joining can wait indefinitely, and is safe to interrupt.
     let may_wait = config.bootstrap.is_some();
     let data_dir = config.base.node.data_dir.clone();
-    let durability = attach::durability(&config);
+    let terms = attach::terms(&config, reloader.args.owner_settings.as_deref());
     let forms =
         matches!(config.bootstrap, Some(Bootstrap::Form(_))) && !Enrollment::exists(&data_dir);
     let waiting = async {
@@ -324,7 +332,7 @@ async fn serve(
     let _published = share
         .zip(reloader.args.owner_token.clone())
         .and_then(|(share, token)| {
-            let published = share.publish(url.clone(), token, &durability);
+            let published = share.publish(url.clone(), token, &terms);
             published
                 .inspect_err(|error| tracing::warn!("{CANNOT_SHARE}: {error}"))
                 .ok()

@@ -11,6 +11,7 @@ use kvdb_client::{Client, Database};
 use super::durations::duration;
 use super::failure::Failure;
 use super::output::note;
+use super::owners::embedded_node;
 use super::shell::flag;
 use crate::config::Settings;
 use crate::limits::WORK_TIMEOUT;
@@ -26,17 +27,22 @@ fn default_node() -> Option<LocalNode> {
     LocalNode::find(Settings::default().with_default_data_dir().data_dir()?)
 }
 
+/// The application's peer that runs in `KVDB_DATA_DIR`.
+fn named_embedded_node() -> Option<LocalNode> {
+    embedded_node(std::env::var_os("KVDB_DATA_DIR")?.as_ref())
+}
+
 /// The server of a command that names none.
 pub(super) fn default_server() -> String {
-    let moved = default_node().filter(|it| it.has_moved);
-    moved.map_or_else(|| DEFAULT_SERVER.to_owned(), |it| it.url)
+    let own = named_embedded_node().or_else(|| default_node().filter(|it| it.has_moved));
+    own.map_or_else(|| DEFAULT_SERVER.to_owned(), |it| it.url)
 }
 
 /// Another user's node may have the default port, and would then get this user's data.
 fn warn_if_own_peer_has_stopped() {
     static WARNED: Once = Once::new();
     let settings = Settings::default().with_default_data_dir();
-    if settings.data_dir().is_some_and(LocalNode::has_stopped) {
+    if settings.data_dir().is_some_and(LocalNode::has_stopped) && named_embedded_node().is_none() {
         WARNED.call_once(|| {
             note(format!(
                 "your peer is not running, so this command goes to whichever node listens at {DEFAULT_SERVER}; start `kvdb peer`, or name a node with --server"
@@ -48,7 +54,10 @@ fn warn_if_own_peer_has_stopped() {
 /// The user's private node at this URL. It is in the default data directory, or in that of `KVDB_DATA_DIR`.
 pub(super) fn private_node(url: &str) -> Option<LocalNode> {
     let named = std::env::var_os("KVDB_DATA_DIR").and_then(|it| LocalNode::find(it.as_ref()));
-    let mut nodes = named.into_iter().chain(default_node());
+    let mut nodes = named
+        .into_iter()
+        .chain(named_embedded_node())
+        .chain(default_node());
     nodes.find(|node| node.token.is_some() && node.url == url.trim_end_matches('/'))
 }
 

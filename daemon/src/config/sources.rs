@@ -135,6 +135,10 @@ impl Settings {
     pub fn data_dir(&self) -> Option<&Path> {
         self.node.data_dir.given.as_deref()
     }
+
+    pub(crate) fn has_http_listen(&self) -> bool {
+        self.http.listen.given.is_some()
+    }
 }
 
 /// Names what copying from a web page or a document has left in the line of a syntax error.

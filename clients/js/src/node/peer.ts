@@ -20,7 +20,7 @@ const EXIT_RETRY = 3;
 const RETRY_WINDOW_MS = 2000;
 const RETRY_DELAY_MS = 200;
 
-/** A process that attaches uses only `database`, `timeoutMs` and `onLog`. Its `durability` must be that of the first. */
+/** A process that attaches uses only `database`, `timeoutMs` and `onLog`. Its `durability` and any `settings` must be those of the first. */
 export interface PeerOptions {
   /** It is created if it is missing; by default `default`. */
   database?: string;
