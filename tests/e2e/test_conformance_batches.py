@@ -157,6 +157,26 @@ def test_maps_through_a_member_that_does_not_hold_the_database(drivers: dict[str
     assert_batches_are_whole(drivers, writer, reader, "remote", ["/item"])
 
 
+def test_resumed_watch_of_partitions_ends_no_batch_early(node: Node) -> None:
+    node.json("PUT", "/v1/databases/wide", json={"partitions": 4, "partition_depth": 1})
+    with kvdb.Client(node.url, database="wide") as db:
+        for entity in range(8):
+            keys = {f"/{entity}/{name}" for name in "abc"}
+            with db.watch("/", start="now") as watch:
+                db.batch(kvdb.Put(key, b"") for key in keys)
+                first = next(watch)
+            db.write_many([kvdb.Put(f"/other{number}/key", b"") for number in range(8)])
+            assert first.cursor
+            assert not first.batch_end
+            seen = {first.key}
+            with db.watch("/", start=first.cursor) as resumed:
+                for event in resumed:
+                    seen.add(event.key)
+                    if event.batch_end:
+                        break
+            assert seen >= keys
+
+
 def test_maps_of_a_partitioned_database(drivers: dict[str, Driver], members: list[Node]) -> None:
     create(members, "parts", partitions=4, partition_depth=1)
     assert_batches_are_whole(drivers, members[0], members[1], "parts", ["/one", "/two", "/three"])

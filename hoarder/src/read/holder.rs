@@ -1,5 +1,7 @@
 //! Serves a request on this member, for a local or remote requester.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use crdt::Key;
@@ -11,6 +13,7 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::{FailureKind, Only, Opened, ReadFailure, ReadStream, Served, replica};
+use crate::fleet::WeakFleet;
 use crate::limits::WATCH_REPLICATION_TIMEOUT;
 use crate::{Fleet, FleetError, ReadOptions, Serving, WriteOptions, driver};
 
@@ -59,17 +62,16 @@ impl Fleet {
             database,
             request,
             &self.reads.demand,
-            replica::HolderWatch {
-                cursors,
-                check,
-                hides_batches,
-            },
+            replica::HolderWatch { cursors, check },
             only.clone(),
         )
         .await;
         let mut records = opened.map_err(redirect_if_closed)?;
         if must_recheck(request, stale, located) {
             self.recheck(request).boxed().await?;
+        }
+        if hides_batches {
+            records = self.hide_batches(records);
         }
         if let Some(copy) = unsuspected {
             records = records
@@ -80,6 +82,33 @@ impl Fleet {
             records = until(records, self.cut_off(&request.database));
         }
         Ok(served(records, stale))
+    }
+
+    /// Makes every event the end of a batch until all members are upgraded, because the requester may know no other kind.
+    fn hide_batches(&self, records: ReadStream<Record>) -> ReadStream<Record> {
+        let fleet = WeakFleet::new(self);
+        let is_upgraded = Arc::new(AtomicBool::new(false));
+        let hide = move |record| {
+            let fleet = fleet.clone();
+            let is_upgraded = Arc::clone(&is_upgraded);
+            async move {
+                let Record::WithinBatch(update) = record else {
+                    return Ok(record);
+                };
+                if !is_upgraded.load(Ordering::Relaxed) {
+                    let marks_batches = match fleet.upgrade() {
+                        Some(fleet) => fleet.look(|it, _| it.marks_batches()).await?,
+                        None => false,
+                    };
+                    if !marks_batches {
+                        return Ok(Record::Update(update));
+                    }
+                    is_upgraded.store(true, Ordering::Relaxed);
+                }
+                Ok(Record::WithinBatch(update))
+            }
+        };
+        records.and_then(hide).boxed()
     }
 
     /// Redirects a streamed read away from a corrupt copy if another holder is sound, because an open stream cannot move. Returns

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crdt::{Dot, Key};
-use futures::stream::{self, StreamExt as _, TryStreamExt as _};
+use futures::stream::{self, StreamExt as _};
 use hoarder_proto::read::{Query, Record, Request};
 use kvdb::internal::{QuorumCheck, SelectedKeys, ServedWatch};
 use kvdb::{
@@ -28,8 +28,6 @@ pub(super) struct HolderWatch {
     pub(super) cursors: Option<WatchCursors>,
     /// If set, the watch reports an expiry only after a quorum check.
     pub(super) check: Option<QuorumCheck>,
-    /// Every event counts as the end of a batch, because the requester may know no other kind.
-    pub(super) hides_batches: bool,
 }
 
 /// Waits for `request.at` and runs the query. `only` narrows a watch or a listing.
@@ -40,11 +38,7 @@ pub(super) async fn open(
     watch: HolderWatch,
     only: Only,
 ) -> Result<ReadStream<Record>, ReadFailure> {
-    let HolderWatch {
-        cursors,
-        check,
-        hides_batches,
-    } = watch;
+    let HolderWatch { cursors, check } = watch;
     if let Some(dot) = request.at {
         wait(&database, dot, None, request.wait).await?;
     }
@@ -82,12 +76,7 @@ pub(super) async fn open(
             let events = demand
                 .open(StreamKind::Watch, request.timeout, open)
                 .await?;
-            let records = updates(events, cursors, until_idle);
-            return Ok(if hides_batches {
-                records.map_ok(unmarked).boxed()
-            } else {
-                records
-            });
+            return Ok(updates(events, cursors, until_idle));
         }
         Query::Get(key) => {
             let entry = get(database, &key).await?;
@@ -194,13 +183,6 @@ pub(super) async fn wait(
             _ => FailureKind::CommitFailed.because(error),
         }),
         Err(error) => Err(FailureKind::NotHeld.because(error)),
-    }
-}
-
-fn unmarked(record: Record) -> Record {
-    match record {
-        Record::WithinBatch(update) => Record::Update(update),
-        other => other,
     }
 }
 

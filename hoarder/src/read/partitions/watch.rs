@@ -32,6 +32,19 @@ fn ended() -> ReadFailure {
     FailureKind::Interrupted.because("the watch of a partition has ended")
 }
 
+/// Removes the marks that [`WideWatch::cursor`] has set, and returns their partitions.
+fn take_within_batch(cursors: &mut [Option<WatchCursor>]) -> BTreeSet<usize> {
+    let mut partitions = BTreeSet::new();
+    for (index, cursor) in cursors.iter_mut().enumerate() {
+        if let Some(cursor) = cursor
+            && cursor.replace_within_batch(false)
+        {
+            partitions.insert(index);
+        }
+    }
+    partitions
+}
+
 impl Reader {
     pub(in crate::read) async fn watch_routed(
         &self,
@@ -40,10 +53,11 @@ impl Reader {
         resume: Option<WatchCursor>,
         only: Only,
     ) -> Result<Updates, ReadFailure> {
-        let cursors = resume
+        let mut cursors = resume
             .as_ref()
             .map_or(&[][..], WatchCursor::partitions)
             .to_vec();
+        let within_batch = take_within_batch(&mut cursors);
         if !cursors.is_empty() && (parts.layout.is_none() || parts.all().len() != cursors.len()) {
             return Err(too_old());
         }
@@ -60,7 +74,7 @@ impl Reader {
                 if has_token {
                     options.from = WatchFrom::Now;
                 }
-                return WideWatch::open(self.clone(), parts, options, cursors).await;
+                return WideWatch::open(self.clone(), parts, options, cursors, within_batch).await;
             }
         };
         let resume = match parts.all().iter().zip(cursors).find(|(it, _)| *it == name) {
@@ -92,6 +106,7 @@ impl WideWatch {
         parts: Parts,
         options: WatchOptions,
         cursors: Vec<Option<WatchCursor>>,
+        within_batch: BTreeSet<usize>,
     ) -> Result<Updates, ReadFailure> {
         let mut watch = Self {
             reader,
@@ -100,7 +115,7 @@ impl WideWatch {
             cursors,
             active: FuturesUnordered::new(),
             listed: None,
-            within_batch: BTreeSet::new(),
+            within_batch,
         };
         let first = watch.start(None).await?;
         let rest = stream::try_unfold(watch, |mut watch| async {
@@ -114,7 +129,6 @@ impl WideWatch {
     /// Opens every partition, at its cursor if there are any, and reports the position with this change.
     async fn start(&mut self, change: Option<WatchChange>) -> Result<Served<Update>, ReadFailure> {
         self.active.clear();
-        self.within_batch.clear();
         self.listed =
             (self.cursors.is_empty() && self.options.from == WatchFrom::List).then(Vec::new);
         let mut cursors = std::mem::take(&mut self.cursors).into_iter();
@@ -156,9 +170,16 @@ impl WideWatch {
     }
 
     fn cursor(&self) -> Option<WatchCursor> {
-        self.listed
-            .is_none()
-            .then(|| join_cursors(self.cursors.clone()))
+        if self.listed.is_some() {
+            return None;
+        }
+        let mut cursors = self.cursors.clone();
+        for index in &self.within_batch {
+            if let Some(Some(cursor)) = cursors.get_mut(*index) {
+                cursor.replace_within_batch(true);
+            }
+        }
+        Some(join_cursors(cursors))
     }
 
     async fn next(&mut self) -> Result<Served<Update>, ReadFailure> {
@@ -182,6 +203,7 @@ impl WideWatch {
                 (Some(WatchChange::Reset), _) => {
                     drop(part);
                     self.cursors.clear();
+                    self.within_batch.clear();
                     return Box::pin(self.start(Some(WatchChange::Reset))).await;
                 }
                 (Some(WatchChange::Listed), Some(listed)) => {

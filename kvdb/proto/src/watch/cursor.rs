@@ -18,7 +18,7 @@ use crate::limits::{MAX_CURSOR_WRITERS, WATCH_CURSOR_WINDOW};
 /// A [`WatchToken`] with what another replica needs to resume from it: see `kvdb::Database::translate`.
 ///
 /// As text the token, followed by `@<dots>_<dots>` if there are any, with periods between the dots. A watch across
-/// partitions joins their cursors with `~`.
+/// partitions joins their cursors with `~`, and puts `m` before those that are in the middle of a batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WatchCursor {
     token: WatchToken,
@@ -28,7 +28,11 @@ pub struct WatchCursor {
     seen: Vec<Dot>,
     /// For a watch across partitions, the position in each, if it has one.
     partitions: Vec<Option<WatchCursor>>,
+    /// In a partition's cursor: the partition's last event did not end a batch.
+    is_within_batch: bool,
 }
+
+const WITHIN_BATCH: &str = "m";
 
 /// The length limit of a cursor's text, which must fit in a URL. The next two constants are generous estimates for a token and a dot.
 const MAX_TEXT_BYTES: usize = 7_000;
@@ -65,6 +69,7 @@ impl From<WatchToken> for WatchCursor {
             at: Vec::new(),
             seen: Vec::new(),
             partitions: Vec::new(),
+            is_within_batch: false,
         }
     }
 }
@@ -112,6 +117,13 @@ impl WatchCursor {
     #[doc(hidden, alias = "internal")]
     pub fn partitions(&self) -> &[Option<WatchCursor>] {
         &self.partitions
+    }
+
+    /// Records in a partition's cursor whether the reader has only part of a batch, and returns the previous record. A watch that
+    /// resumes must know that, or an event of another partition would end the batch.
+    #[doc(hidden, alias = "internal")]
+    pub fn replace_within_batch(&mut self, is_within_batch: bool) -> bool {
+        std::mem::replace(&mut self.is_within_batch, is_within_batch)
     }
 }
 
@@ -211,10 +223,9 @@ impl RecentWriters {
             .map(|(revision, _)| self.clone().advance(revision, view))
             .transpose()?;
         Ok(WatchCursor {
-            token,
             at,
             seen: seen.unwrap_or_default(),
-            partitions: Vec::new(),
+            ..token.into()
         })
     }
 
@@ -276,6 +287,9 @@ impl fmt::Display for WatchCursor {
                     cursor.as_ref().map_or(Ok(()), |it| it.fmt(f))
                 });
         }
+        if self.is_within_batch {
+            f.write_str(WITHIN_BATCH)?;
+        }
         if self.at.is_empty() && self.seen.is_empty() {
             return self.token.fmt(f);
         }
@@ -303,6 +317,8 @@ impl FromStr for WatchCursor {
                 return parts.collect::<Result<_, _>>().map(join_cursors);
             }
         }
+        let unmarked = text.strip_prefix(WITHIN_BATCH);
+        let text = unmarked.unwrap_or(text);
         let (token, writers) = text.split_once('@').unwrap_or((text, "_"));
         let (at, seen) = writers.split_once('_').ok_or(WatchTokenError)?;
         // Excess dots stay in the last part, which then fails to parse.
@@ -318,6 +334,7 @@ impl FromStr for WatchCursor {
             at: dots(at)?,
             seen: dots(seen)?,
             partitions: Vec::new(),
+            is_within_batch: unmarked.is_some(),
         })
     }
 }

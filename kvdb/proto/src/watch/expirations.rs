@@ -98,6 +98,11 @@ impl Expirations {
         self.due.is_some_and(|due| due <= now || now < self.judged)
     }
 
+    /// Whether a scan has stopped at its limit, perhaps among values that expire together.
+    pub(super) fn is_scanning(&self) -> bool {
+        self.cursor.key.is_some()
+    }
+
     /// Whether revived values remain to be scanned.
     pub(super) fn has_revival(&self) -> bool {
         self.revival.is_some()

@@ -565,7 +565,11 @@ impl Watcher {
     #[doc(hidden, alias = "internal")]
     pub fn has_whole_batches(&self) -> bool {
         let is_exact = |(revision, _): Seen| revision <= self.at.revision;
-        self.keys.is_empty() && self.seen.is_none_or(is_exact)
+        let is_scanning = self
+            .expirations
+            .as_ref()
+            .is_some_and(Expirations::is_scanning);
+        self.keys.is_empty() && self.seen.is_none_or(is_exact) && !is_scanning
     }
 
     /// Makes a resumed watcher report the values that had expired by `latest`, and that a corrected clock shows again.

@@ -165,3 +165,18 @@ fn token_stays_behind_until_all_revived_values_are_reported() {
             .all(|it| it.revision() == before)
     );
 }
+
+#[test]
+fn values_that_expire_together_end_one_batch() {
+    let count = 2 * MAX_WATCH_KEYS + 1;
+    let mut node = Node::new(1);
+    node.put_for((0..count).map(|number| format!("/a/{number}")), 1_000);
+    let mut watcher = node.watcher("/a").expiring_after(NOW);
+    node.now.0 += 1_000;
+    let view = node.engine.store().view(&id()).unwrap();
+    let mut reported = watcher.read(&view, node.now).unwrap().len();
+    while !watcher.has_whole_batches() {
+        reported += watcher.read(&view, node.now).unwrap().len();
+    }
+    assert_eq!(reported, count);
+}
