@@ -10,6 +10,7 @@ use kvdb_proto::error::{ReadError, read_error};
 use kvdb_proto::format::shard_index::Place;
 use parking_lot::Mutex;
 
+use super::markers::{CHECKPOINT, remove_checkpoint};
 use crate::engine::EngineHandle;
 use crate::engine::shared::Shared;
 use crate::store::{DatabaseRecord, RocksStore, StoreError, StoreId, StoreSlot};
@@ -26,6 +27,8 @@ pub(crate) struct Shard {
     pub(super) lost_writes: Option<String>,
     /// The databases that failed to open because their stored state is unreadable, each with the cause.
     pub(super) damaged: Mutex<BTreeMap<DatabaseId, String>>,
+    /// Held while a backup uses the checkpoint in the directory.
+    pub(crate) checkpoint: Mutex<()>,
     pub(crate) engine: EngineHandle<RocksStore>,
 }
 
@@ -40,6 +43,14 @@ pub(crate) struct Lost {
 }
 
 impl Shard {
+    /// Whether a checkpoint has hard links to the store's files. It removes one that an earlier backup could not.
+    pub(crate) fn has_checkpoint(&self) -> bool {
+        let Some(_unused) = self.checkpoint.try_lock() else {
+            return true;
+        };
+        remove_checkpoint(&self.directory.join(CHECKPOINT)).is_err()
+    }
+
     pub(super) fn new(
         directory: PathBuf,
         store: RocksStore,
@@ -55,6 +66,7 @@ impl Shard {
             store: StoreSlot::new(store),
             failing: Mutex::default(),
             damaged: Mutex::default(),
+            checkpoint: Mutex::default(),
             engine,
         })
     }

@@ -91,6 +91,7 @@ impl RocksStore {
         {
             return Ok(false);
         }
+        self.delete_obsolete_files()?;
         // Iterators and other compactions delay the deletion of the files they read.
         let remaining = [self.files("sst")?, self.files("blob")?].concat();
         let erased = self.wait_until(|| {
@@ -100,6 +101,14 @@ impl RocksStore {
         })?;
         kvdb_platform::fs::sync_directory(self.path()).map_err(StoreError::directory)?;
         Ok(erased)
+    }
+
+    /// RocksDB does not repeat a deletion that has failed, as on Windows while another program has the file open. Enabling deletions
+    /// makes it look for such files.
+    fn delete_obsolete_files(&self) -> Result<(), StoreError> {
+        let rocks = self.0.inner.rocks();
+        rocks.disable_file_deletions()?;
+        Ok(rocks.enable_file_deletions()?)
     }
 
     /// The ranges of database or row numbers to rewrite: all except those of the other live databases.

@@ -411,8 +411,9 @@ fn copy_files(
 }
 
 /// A checkpoint of a store's files, which is removed on drop.
-struct View {
+struct View<'a> {
     path: PathBuf,
+    _in_use: parking_lot::MutexGuard<'a, ()>,
     files: Vec<CheckpointFile>,
 }
 
@@ -423,8 +424,9 @@ struct CheckpointFile {
     len: u64,
 }
 
-impl View {
-    fn open(shard: &Shard, offset: Offset) -> Result<Self, BackupError> {
+impl<'a> View<'a> {
+    fn open(shard: &'a Shard, offset: Offset) -> Result<Self, BackupError> {
+        let in_use = shard.checkpoint.lock();
         let path = shard.directory.join(CHECKPOINT);
         remove_checkpoint(&path).map_err(failed(&path))?;
         // The checkpoint's hard links would otherwise make the store's files readable by other users.
@@ -432,6 +434,7 @@ impl View {
         let path = path.join("store");
         let mut view = Self {
             path: path.clone(),
+            _in_use: in_use,
             files: Vec::new(),
         };
         shard
@@ -456,9 +459,9 @@ impl View {
     }
 }
 
-impl Drop for View {
+impl Drop for View<'_> {
     fn drop(&mut self) {
-        // If this fails, the next backup or the next start removes the checkpoint.
+        // If this fails, the next backup, purge or start removes the checkpoint.
         let _ = self.path.parent().map(remove_checkpoint);
     }
 }

@@ -22,7 +22,6 @@ use sha2::{Digest as _, Sha256};
 
 use crate::maintenance::compaction::CompactError;
 use crate::maintenance::{Network, blocking};
-use crate::shards::markers::CHECKPOINT;
 use crate::shards::{FoundDatabase, PlaceError, Shard, Shards};
 use crate::store::{DatabaseRecord, RocksStore};
 use crate::transport::NetHandle;
@@ -241,7 +240,7 @@ impl Disk {
             let shard = Arc::clone(shard);
             erased &= blocking(move || {
                 // A running backup has hard links to the old files.
-                let linked = || shard.directory.join(CHECKPOINT).exists();
+                let linked = || shard.has_checkpoint();
                 shard.read(|store| {
                     Ok(match database.filter(|id| store.contains(id)) {
                         None if store.retired_numbers()? == 0 => true,
