@@ -65,7 +65,10 @@ pub(crate) async fn backup(
         .node
         .clone();
     if !to.is_absolute() {
-        let detail = "to= must be an absolute path on the node's machine";
+        let detail = format!(
+            "to= must be an absolute path on the node's machine, such as {}",
+            kvdb_platform::paths::EXAMPLE_DIRECTORY
+        );
         return Err(Problem::bad_request(detail));
     }
     let mut options = BackupOptions::default();

@@ -26,6 +26,10 @@ impl Cause {
         if self == Self::DiskFull && (says("no space") || says("quota exceeded")) {
             return true;
         }
+        // On Windows, RocksDB's renames fail with "access denied" while a virus scanner has the target open.
+        if self == Self::Transient && cfg!(windows) && says("failed to rename") {
+            return true;
+        }
         system::errors::codes(self).into_iter().any(|code| {
             let text = io::Error::from_raw_os_error(code).to_string();
             says(text.split(" (").next().unwrap_or(&text))

@@ -83,6 +83,7 @@ pub fn lock_readable(file: &File) -> io::Result<()> {
 }
 
 /// Makes a file's contents readable at a second path. That takes a copy on Windows, unless both are on one NTFS volume.
+/// That path would keep the contents after the original is deleted, so Windows removes it when this process ends.
 pub fn link_for_reading(original: &Path, link: &Path) -> io::Result<()> {
     system::link_for_reading(original, link)
 }

@@ -16,6 +16,13 @@ pub const USER_DATA_VARIABLE: &str = if cfg!(windows) {
 /// The variable that names the directory for temporary files.
 pub const TEMPORARY_VARIABLE: &str = if cfg!(windows) { "TMP" } else { "TMPDIR" };
 
+/// An absolute path, as an example for messages.
+pub const EXAMPLE_DIRECTORY: &str = if cfg!(windows) {
+    r"C:\backups"
+} else {
+    "/var/backups/kvdb"
+};
+
 /// The directory for the data of the user's programs on this machine.
 pub fn user_data() -> Option<PathBuf> {
     let absolute = |name| {

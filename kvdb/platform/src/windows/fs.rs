@@ -11,7 +11,7 @@ use windows_sys::Win32::Foundation::{
     ERROR_SHARING_VIOLATION,
 };
 use windows_sys::Win32::Storage::FileSystem::{
-    CREATE_NEW, FILE_FLAG_BACKUP_SEMANTICS, OPEN_ALWAYS,
+    CREATE_NEW, DELETE, FILE_FLAG_BACKUP_SEMANTICS, FILE_FLAG_DELETE_ON_CLOSE, OPEN_ALWAYS,
 };
 
 use super::win32::{self, Descriptor};
@@ -142,11 +142,23 @@ pub(crate) fn lock_readable(file: &File) -> io::Result<()> {
 
 /// A symbolic link needs a privilege, and RocksDB would read the link's own size.
 pub(crate) fn link_for_reading(original: &Path, link: &Path) -> io::Result<()> {
-    fs::hard_link(original, link).or_else(|_| {
-        // Never write through an existing link.
-        let mut copy = File::create_new(link)?;
-        io::copy(&mut File::open(original)?, &mut copy).map(drop)
-    })
+    if fs::hard_link(original, link).is_ok() {
+        delete_at_exit(link);
+        return Ok(());
+    }
+    // Never write through an existing link.
+    let mut copy = File::create_new(link)?;
+    delete_at_exit(link);
+    io::copy(&mut File::open(original)?, &mut copy).map(drop)
+}
+
+/// Windows closes the handle however the process ends. A read-only file refuses this, and the caller's own cleanup then removes it.
+fn delete_at_exit(path: &Path) {
+    let mut options = File::options();
+    options
+        .access_mode(DELETE)
+        .custom_flags(FILE_FLAG_DELETE_ON_CLOSE);
+    std::mem::forget(options.open(path));
 }
 
 /// Some file systems keep a deleted link until its file is closed under every name. The directory therefore first moves below
