@@ -968,9 +968,9 @@ def test_overload_is_reported_waited_out_or_avoided(users: list[User], fleet: Fl
         assert (len(set(requests)), statuses[0], statuses[-1], user.stored()) == (1, 429, 200, b"v")
 
 
-def test_burst_of_concurrent_calls_is_written_completely(users: list[User]) -> None:
+def test_burst_of_concurrent_calls_is_written_completely(users: list[User], calls: int = 150) -> None:
     def case(user: User) -> None:
-        db, keys = user.connect(), [user.key(str(index)) for index in range(150)]
+        db, keys = user.connect(), [user.key(str(index)) for index in range(calls)]
         db("put_all", keys=keys)
         assert values(db("list", user.prefix)) == {key: key.encode() for key in keys}
 

@@ -37,6 +37,21 @@ def test_overload_is_reported_waited_out_or_avoided(users: list[User], fleet: Fl
         pass
 
 
+def test_burst_of_concurrent_calls_is_written_completely(user: User) -> None:  # noqa: F811
+    """A small burst, since Wine's server spins on each socket with unread data, and then starves every Windows process."""
+    suite.test_burst_of_concurrent_calls_is_written_completely([user], calls=16)
+
+
+@suite.with_leases
+def test_fencing_number_can_be_counted_outside_the_prefix_of_its_lock(
+    user: User,  # noqa: F811
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """`kvdb lock` runs on Linux."""
+    monkeypatch.setattr(suite, "BINARY", LINUX)
+    suite.test_fencing_number_can_be_counted_outside_the_prefix_of_its_lock(user)
+
+
 @pytest.fixture(scope="module")
 def drivers(packages: Packages) -> Iterator[list[Driver]]:
     sources = ROOT / "tests/e2e/conformance"

@@ -7,18 +7,19 @@ import subprocess
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import kvdb
 import pytest
 
 from cluster import BINARY, ENVIRONMENT, ROOT, TIMEOUT, Cluster, Node, run, server, wait_until
-from windows.wine import AWKWARD_NAME, LINUX, VENV, WORK, Console, console, stop, windows_path
+from windows.wine import AWKWARD_NAME, LINUX, PYTHON, VENV, WORK, Console, console, stop, windows_path
 
 KILLS = 5
 RESTARTS = 20
 WRITERS = 8
+(ZIPPED,) = (WORK / "zip").rglob("kvdb.exe")
 
 
 @contextmanager
@@ -41,8 +42,7 @@ def attempt(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
 
 
 def test_zip_and_wheel_have_the_same_binary() -> None:
-    (zipped,) = (WORK / "zip").rglob("kvdb.exe")
-    assert zipped.read_bytes() == (VENV / "Scripts/kvdb.exe").read_bytes()
+    assert ZIPPED.read_bytes() == (VENV / "Scripts/kvdb.exe").read_bytes()
     assert run(BINARY, "--version").split()[:2] == ["kvdb", kvdb.__version__]
 
 
@@ -152,7 +152,7 @@ def test_backup_is_verified_and_restored_in_directories_with_any_name(cluster: C
         peer.put(f"/{number}", secrets.token_bytes(200_000))
         peer.cli("backup", backups, "--keep", "2")
     exported = peer.cli("export", "--siblings")
-    assert len(exported.splitlines()) == 3
+    assert exported.count('"key"') == 3
     assert run(BINARY, "export", "--siblings", "--backup", backups) == exported
     stop(peer)
     run(BINARY, "backup", "verify", backups)
@@ -193,6 +193,56 @@ def test_purge_finishes_after_a_backup_in_a_verbatim_directory(cluster: Cluster,
     peer.cli("backup", windows_path(tmp_path / "backups"))
     peer.cli("purge", "/secret", "--yes")
     assert [path for path in peer.directory.rglob("*") if path.is_file() and secret in path.read_bytes()] == []
+
+
+@contextmanager
+def held_open(path: Path) -> Iterator[None]:
+    """Opens a file as an indexer might, so that it cannot be deleted."""
+    code = "import sys; file = open(sys.argv[1]); print(flush=True); sys.stdin.read()"
+    with subprocess.Popen(
+        [*PYTHON, "-c", code, windows_path(path)], env=ENVIRONMENT, stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    ) as holder:
+        assert holder.stdout
+        assert holder.stdout.readline()
+        yield
+
+
+@pytest.mark.parametrize("backs_up", [False, True])
+def test_purge_finishes_once_another_program_closes_a_file(cluster: Cluster, tmp_path: Path, backs_up: bool) -> None:
+    def with_secret() -> list[Path]:
+        with suppress(FileNotFoundError):
+            return [path for path in peer.directory.rglob("*") if path.is_file() and secret in path.read_bytes()]
+        return [peer.directory]
+
+    secret = secrets.token_bytes(64)
+    peer = cluster.add()
+    peer.start(command="peer")
+    peer.put("/secret", secret)
+    stop(peer)
+    peer.start(command="peer")
+    with held_open(with_secret()[0]):
+        if backs_up:
+            peer.cli("backup", windows_path(tmp_path))
+        assert attempt("purge", "/secret", "--yes", "--wait", "5s", "--server", peer.url).returncode == 3
+    wait_until(lambda: not with_secret())
+
+
+def test_killed_export_leaves_no_copy_of_its_backup(node: Node, tmp_path: Path) -> None:
+    def tables() -> list[Path]:
+        return [path for path in scratch.rglob("*") if path.suffix in (".sst", ".blob")]
+
+    scratch = tmp_path / "scratch"
+    scratch.mkdir()
+    # More than a pipe holds.
+    node.put("/large", secrets.token_bytes(500_000))
+    node.cli("backup", windows_path(tmp_path / "backups"))
+    command = ["wine", "cmd", "/c", f"set TMP={windows_path(scratch)}&& {windows_path(ZIPPED)} export --backup backups"]
+    with subprocess.Popen(command, cwd=tmp_path, env=ENVIRONMENT, stdout=subprocess.PIPE) as export:
+        assert export.stdout
+        assert export.stdout.read(1)
+        assert tables()
+        run("pkill", "-KILL", "-f", r"^\S*kvdb\.exe export --backup backups")
+    wait_until(lambda: not tables())
 
 
 def test_names_that_windows_would_change_are_refused(node: Node, tmp_path: Path) -> None:

@@ -69,7 +69,9 @@ def test_node_ends_when_python_is_killed_and_keeps_its_writes(tmp_path: Path) ->
         # Another child must not keep the node alive.
         null = subprocess.DEVNULL
         other = [sys._base_executable, "-c", "import time; time.sleep(600)"]
-        other = subprocess.Popen(other, stdin=null, stdout=null, stderr=null, close_fds=False)
+        # Without a console, it outlives the program's.
+        flags = subprocess.DETACHED_PROCESS | subprocess.CREATE_NEW_PROCESS_GROUP
+        other = subprocess.Popen(other, stdin=null, stdout=null, stderr=null, close_fds=False, creationflags=flags)
         print(os.getpid(), other.pid, db.url)
         time.sleep(600)
     """
