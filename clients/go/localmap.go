@@ -133,29 +133,33 @@ func (m *LocalMap) follow(prefix string) error {
 		m.set(&m.complete, false)
 	}()
 	batch := newPending(true)
-	for event := range watch.Events() {
-		if event.Kind == EventReset {
-			batch = newPending(true)
-			m.set(&m.complete, false)
-			continue
+	for {
+		select {
+		case event, isOpen := <-watch.Events():
+			if !isOpen {
+				return watch.Err()
+			}
+			if event.Kind == EventReset {
+				batch = newPending(true)
+				m.set(&m.complete, false)
+				continue
+			}
+			batch.add(event)
+		case <-batch.refetchDue():
 		}
-		batch.add(event)
-		if event.BatchEnd {
-			isWhole, err := batch.fetchLarge(m.ctx, m.client)
-			if err != nil {
-				return err
-			}
-			if isWhole {
-				m.apply(batch)
-				batch = newPending(false)
-			}
+		isWhole, err := batch.complete(m.ctx, m.client)
+		if err != nil {
+			return err
+		}
+		if isWhole {
+			m.apply(batch)
+			batch = newPending(false)
 		}
 		// Only this goroutine changes the values, so it needs no lock to read them.
 		if batch.events > len(m.values)+maxUnappliedEvents {
 			return errOutpaced
 		}
 	}
-	return watch.Err()
 }
 
 func (m *LocalMap) apply(batch *pending) {

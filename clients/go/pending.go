@@ -3,7 +3,20 @@ package kvdb
 import (
 	"context"
 	"errors"
+	"time"
 )
+
+// The event that a miss waits for may never come, as when an older sibling wins again.
+const refetchDelay = time.Second
+
+// miss is a fetch that was ahead of the watch. Until the watch catches up, further fetches would miss too.
+type miss struct {
+	key string
+	// found has no dot if the key was absent.
+	found Entry
+	// The watch has passed the fetch once it reports a value of the key with a later time than this.
+	time time.Time
+}
 
 // pending holds the events that the readers of a [LocalMap] do not see yet.
 type pending struct {
@@ -11,18 +24,22 @@ type pending struct {
 	isListing bool
 	// changes has nil for a delete.
 	changes map[string][]byte
-	// large has the dots of the values that were too large for their events, and have yet to be fetched.
-	large map[string]string
+	// large has the entries whose values were too large for their events, and have yet to be fetched.
+	large map[string]Entry
 	// events counts the events, without those of a listing.
 	events     int
 	isCounting bool
+	isAtEnd    bool
+	miss       *miss
+	refetchAt  time.Time
 }
 
 func newPending(isListing bool) *pending {
-	return &pending{isListing: isListing, changes: map[string][]byte{}, large: map[string]string{}, isCounting: !isListing}
+	return &pending{isListing: isListing, changes: map[string][]byte{}, large: map[string]Entry{}, isCounting: !isListing}
 }
 
 func (p *pending) add(event Event) {
+	p.isAtEnd = event.BatchEnd
 	if event.Kind == EventListed {
 		p.isCounting = true
 		return
@@ -30,29 +47,64 @@ func (p *pending) add(event Event) {
 	if p.isCounting {
 		p.events++
 	}
-	delete(p.large, event.Key)
-	switch {
-	case event.Kind != EventPut:
-		p.changes[event.Key] = nil
-	case event.Value == nil:
-		p.large[event.Key] = event.Dot
-	default:
-		p.changes[event.Key] = event.Value
+	if event.Kind != EventPut {
+		p.settle(event.Key, nil)
+		return
+	}
+	if event.Value != nil {
+		p.settle(event.Key, event.Value)
+		return
+	}
+	p.large[event.Key] = event.Entry
+	if p.hasMissed(event.Key) {
+		if p.miss.found.Dot == event.Dot {
+			p.settle(event.Key, p.miss.found.Value)
+		} else if event.Time.After(p.miss.time) {
+			p.miss = nil
+		}
 	}
 }
 
-// fetchLarge returns false if a later batch has changed one of the values. The events of that batch will follow.
-func (p *pending) fetchLarge(ctx context.Context, client *Client) (bool, error) {
-	for key, dot := range p.large {
-		entry, err := client.Get(ctx, key, At(dot))
+func (p *pending) hasMissed(key string) bool { return p.miss != nil && p.miss.key == key }
+
+func (p *pending) settle(key string, value []byte) {
+	p.changes[key] = value
+	delete(p.large, key)
+	if p.hasMissed(key) {
+		p.miss = nil
+	}
+}
+
+// refetchDue fires when complete is due even without an event.
+func (p *pending) refetchDue() <-chan time.Time {
+	if !p.isAtEnd || p.miss == nil {
+		return nil
+	}
+	return time.After(time.Until(p.refetchAt))
+}
+
+// complete fetches the large values at the end of a batch, and reports whether the changes can be applied.
+func (p *pending) complete(ctx context.Context, client *Client) (bool, error) {
+	if !p.isAtEnd || p.miss != nil && time.Now().Before(p.refetchAt) {
+		return false, nil
+	}
+	for key, wanted := range p.large {
+		found, err := client.Get(ctx, key, At(wanted.Dot))
 		if err != nil && !errors.Is(err, ErrNotFound) {
 			return false, err
 		}
-		if err != nil || entry.Dot != dot {
+		if err != nil || found.Dot != wanted.Dot {
+			// A lagging watch reaches the key's first miss soonest.
+			if !p.hasMissed(key) {
+				p.miss = &miss{key: key, found: found, time: wanted.Time}
+				if found.Time.After(wanted.Time) {
+					p.miss.time = found.Time
+				}
+			}
+			p.refetchAt = time.Now().Add(refetchDelay)
 			return false, nil
 		}
-		p.changes[key] = entry.Value
-		delete(p.large, key)
+		p.settle(key, found.Value)
 	}
 	return true, nil
 }

@@ -2,6 +2,7 @@
 
 import json
 import threading
+import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
@@ -287,7 +288,7 @@ def test_batch_waits_for_the_later_one_that_has_changed_its_large_value(driver: 
     script.put("/a", 3, "c4", batch_end=False)
     script.put("/large", 3, "c5", is_large=True, batch_end=True)
     wait_until(lambda: snapshot(local) == {"/a": b"3", "/b": b"2", "/large": b"3"})
-    assert script.gets == [("/large", dot(2)), ("/large", dot(3))]
+    assert set(script.gets) == {("/large", dot(2))}
 
 
 def test_reset_discards_the_pending_batch(driver: Driver, script: Script) -> None:
@@ -315,3 +316,46 @@ def test_map_lists_again_if_no_batch_ends(driver: Driver, script: Script) -> Non
         script.put("/pending", 2, f"c{number}", batch_end=False)
     wait_until(lambda: len(script.starts) == 2)
     assert (script.starts, snapshot(local)) == (["list", "list"], {"/a": b"1"})
+
+
+def test_map_publishes_while_a_large_value_keeps_changing(driver: Driver, script: Script) -> None:
+    def write(number: int) -> None:
+        script.put("/large", number, f"b{number}", is_large=True, batch_end=False)
+        value = {"encoding": "utf8", "value": str(number), "length": len(str(number))}
+        script.send("put", f"c{number}", key="/a", dot=dot(number), stamp="1.0", siblings=1, batch_end=True, **value)
+
+    def follow(first: int, last: int) -> None:
+        """The stored value stays ahead of the events, so every fetch finds another dot."""
+        write(first)
+        wait_until(lambda: ("/large", dot(first)) in script.gets)
+        script.stored["/large"] = (last + 100, b"%d" % (last + 100))
+        for number in range(first + 1, last + 1):
+            write(number)
+        wait_until(lambda: snapshot(local) == dict.fromkeys(["/a", "/large"], b"%d" % last))
+
+    local = script.map_in(driver)
+    script.stored["/large"] = (200, b"200")
+    started = time.monotonic()
+    for last in (200, 300, 400):
+        follow(last - 99, last)
+    # On a slow machine, a map also repeats a fetch once per second.
+    assert len(script.gets) <= 3 + (time.monotonic() - started)
+
+
+@pytest.mark.parametrize("successor", ["later write", "older sibling", "no event"])
+def test_map_fetches_again_if_the_watch_skips_the_fetched_value(driver: Driver, script: Script, successor: str) -> None:
+    def is_published() -> bool:
+        # The blocking Rust client checks the time only when the watch sends something.
+        if successor != "later write":
+            script.events.put(": keep-alive\n\n")
+        return snapshot(local) == {"/a": b"1", "/large": b"winner"}
+
+    local = script.map_in(driver)
+    script.stored["/large"] = (3, b"skipped")
+    script.put("/large", 2, "c2", is_large=True, batch_end=True)
+    wait_until(lambda: script.gets)
+    script.stored["/large"] = (2 if successor == "no event" else 4, b"winner")
+    if successor != "no event":
+        stamp = "2.0" if successor == "later write" else "0.0"
+        script.send("put", "c3", key="/large", dot=dot(4), stamp=stamp, siblings=1, length=6, batch_end=True)
+    wait_until(is_published)

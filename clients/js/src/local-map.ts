@@ -8,11 +8,13 @@ import { checkOptions, type Entry, normalKey } from "./model.js";
 import type { Scope } from "./scope.js";
 import type { Transport } from "./transport.js";
 import { sleep } from "./waiting.js";
-import { Watch } from "./watch.js";
+import { Watch, type WatchEvent } from "./watch.js";
 
 /** The map lists again once this many events more than it has keys have arrived without being applied. */
 const MAX_UNAPPLIED_EVENTS = 32_768;
 const RELIST_PAUSE_MS = 1000;
+/** The event that a miss waits for may never come, as when an older sibling wins again. */
+const REFETCH_MS = 1000;
 
 export interface LocalMapOptions extends Cancellable {
   /** Also update an entry's `siblings` when a losing value arrives or goes. */
@@ -24,8 +26,88 @@ interface Subscriber {
   onError: ((error: Error) => void) | undefined;
 }
 
-/** What the events since the last applied batch say about each key. Null is a delete. */
-type Pending = Map<string, Entry | null>;
+/** A fetch that was ahead of the watch. Until the watch catches up, further fetches would miss too. */
+interface Miss {
+  key: string;
+  found: Entry | null;
+  /** The watch has passed the fetch once it reports a value of the key with a later time. */
+  time: Date;
+}
+
+/** The events that readers do not see yet. */
+class Pending {
+  /** Null is a delete. */
+  readonly changes = new Map<string, Entry | null>();
+  /** The entries whose values were too large for their events, and have yet to be fetched. */
+  readonly #large = new Map<string, Entry>();
+  #miss: Miss | undefined;
+  #refetchAt = 0;
+
+  add(key: string, entry: Entry | null): void {
+    if (!entry || entry.value.length === entry.size) {
+      this.#settle(key, entry);
+      return;
+    }
+    this.#large.set(key, entry);
+    if (this.#miss?.key !== key) return;
+    const { found, time } = this.#miss;
+    // The event's expiry and sibling count can be newer than the fetched ones.
+    if (found?.dot === entry.dot) this.#settle(key, Object.assign(entry, { value: found.value }));
+    else if (entry.time > time) this.#miss = undefined;
+  }
+
+  /** After a miss, the time until `complete` is due even without an event. */
+  get refetchDelayMs(): number | undefined {
+    return this.#miss && Math.max(0, this.#refetchAt - performance.now());
+  }
+
+  /** Fetches the large values at the end of a batch. Returns whether the changes can be applied. */
+  async complete(transport: Transport, signal: AbortSignal): Promise<boolean> {
+    if (this.#miss && performance.now() < this.#refetchAt) return false;
+    for (const [key, { dot, time }] of this.#large) {
+      const found = await get(transport, "GET", key, { at: dot, signal });
+      if (found?.dot !== dot) {
+        // A lagging watch reaches the key's first miss soonest.
+        if (this.#miss?.key !== key) this.#miss = { key, found, time: found && found.time > time ? found.time : time };
+        this.#refetchAt = performance.now() + REFETCH_MS;
+        return false;
+      }
+      this.#settle(key, found);
+    }
+    return true;
+  }
+
+  #settle(key: string, entry: Entry | null): void {
+    this.changes.set(key, entry);
+    this.#large.delete(key);
+    if (this.#miss?.key === key) this.#miss = undefined;
+  }
+}
+
+/** Resolves to null if the promise takes longer. */
+function within<T>(ms: number, promise: Promise<T>): Promise<T | null> {
+  return new Promise((resolve, reject) => {
+    const timer = setTimeout(() => resolve(null), ms);
+    void promise.then(resolve, reject).finally(() => clearTimeout(timer));
+  });
+}
+
+/** Yields a watch's events, and null whenever none arrives within `timeoutMs()`. Closes the watch at the end. */
+async function* eventsOrTimeouts(watch: Watch, timeoutMs: () => number | undefined): AsyncGenerator<WatchEvent | null> {
+  let next: ReturnType<Watch["next"]> | undefined;
+  try {
+    for (;;) {
+      next ??= watch.next();
+      const ms = timeoutMs();
+      const result = await (ms === undefined ? next : within(ms, next));
+      if (result?.done) return;
+      if (result) next = undefined;
+      yield result?.value ?? null;
+    }
+  } finally {
+    watch.close();
+  }
+}
 
 /** Reports an error as uncaught, without disturbing the caller. */
 function report(error: unknown): void {
@@ -118,24 +200,27 @@ export class LocalMap {
   }
 
   async #follow(watch: Watch): Promise<void> {
-    const pending: Pending = new Map();
+    let pending = new Pending();
     let phase: "listing" | "listed" | "changes" = "listing";
     let unapplied = 0;
-    for await (const event of watch) {
-      if (event.kind === "reset") {
-        pending.clear();
+    let isAtEnd = false;
+    for await (const event of eventsOrTimeouts(watch, () => (isAtEnd ? pending.refetchDelayMs : undefined))) {
+      if (event) isAtEnd = event.batchEnd;
+      if (event?.kind === "reset") {
+        pending = new Pending();
         phase = "listing";
         this.#setState(this.#isConnected, false);
-      } else if (event.kind === "listed") {
+      } else if (event?.kind === "listed") {
         phase = "listed";
         unapplied = 0;
-      } else if ("key" in event) {
-        pending.set(event.key, event.kind === "put" ? event.entry : null);
+      } else if (event && "key" in event) {
+        pending.add(event.key, event.kind === "put" ? event.entry : null);
         unapplied++;
       }
       if (phase === "listing") continue;
-      if (event.batchEnd && (await this.#fetchLargeValues(pending))) {
+      if (isAtEnd && (await pending.complete(this.#transport, this.#scope.signal))) {
         this.#apply(pending, phase === "listed");
+        pending = new Pending();
         phase = "changes";
         unapplied = 0;
       } else if (unapplied > this.#entries.size + MAX_UNAPPLIED_EVENTS) {
@@ -144,24 +229,12 @@ export class LocalMap {
     }
   }
 
-  /** Returns false if a later batch has changed one of them. That batch's events follow. */
-  async #fetchLargeValues(pending: Pending): Promise<boolean> {
-    for (const [key, entry] of pending) {
-      if (!entry || entry.value.length === entry.size) continue;
-      const whole = await get(this.#transport, "GET", key, { at: entry.dot, signal: this.#scope.signal });
-      if (whole?.dot !== entry.dot) return false;
-      pending.set(key, whole);
-    }
-    return true;
-  }
-
   #apply(pending: Pending, isListing: boolean): void {
     if (isListing) this.#entries.clear();
-    for (const [key, entry] of pending) {
+    for (const [key, entry] of pending.changes) {
       if (entry) this.#entries.set(key, entry);
       else this.#entries.delete(key);
     }
-    pending.clear();
     this.#snapshot = undefined;
     this.#isListed = true;
     this.#onFirstListing?.();

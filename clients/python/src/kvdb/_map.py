@@ -2,18 +2,23 @@
 
 import asyncio
 import threading
+import time
 from collections.abc import ItemsView, Iterator, Mapping, ValuesView
+from dataclasses import dataclass
+from datetime import datetime
 from typing import Self
 
 from ._errors import Error
 from ._keys import Keys
-from ._model import Event, normal_key
+from ._model import EPOCH, Entry, Event, normal_key
 from ._transport import when_dropped
 from ._watch import AsyncWatch, log
 
 # A map lists again once this many events more than it has keys have arrived without a batch that it could apply. That happens
 # while writes outpace the watch, and a listing is then the quicker way to a whole state.
 MAX_UNAPPLIED_EVENTS = 32_768
+# The event that a miss waits for may never come, as when an older sibling wins again.
+REFETCH_SECONDS = 1
 
 
 class Contents:
@@ -50,6 +55,16 @@ class Contents:
                     self._values[key] = value
 
 
+@dataclass(frozen=True, slots=True)
+class Miss:
+    """A fetch that was ahead of the watch. Until the watch catches up, further fetches would miss too."""
+
+    key: str
+    found: Entry | None
+    time: datetime
+    """The watch has passed the fetch once it reports a value of the key with a later time."""
+
+
 class Pending:
     """The events that readers do not see yet."""
 
@@ -61,30 +76,53 @@ class Pending:
         self.events = 0
         """Their number, without those of a listing."""
         self._is_counting = not is_listing
-        # The dots of the values that were too large for their events, and have yet to be fetched.
-        self._large: dict[str, str | None] = {}
+        # The events of the values that were too large for them, and have yet to be fetched.
+        self._large: dict[str, Event] = {}
+        self._is_at_end = False
+        self._miss: Miss | None = None
+        self._refetch_at = 0.0
 
     def add(self, event: Event) -> None:
+        self._is_at_end = event.batch_end
         if event.kind == "listed":
             self._is_counting = True
             return
         if self._is_counting:
             self.events += 1
-        if event.kind == "put" and event.value is None:
-            self._large[event.key] = event.dot
-        else:
-            self._large.pop(event.key, None)
-            self.changes[event.key] = event.value
+        if event.kind != "put" or event.value is not None:
+            self._settle(event.key, event.value)
+            return
+        self._large[event.key] = event
+        if (miss := self._miss) and miss.key == event.key:
+            if miss.found and miss.found.dot == event.dot:
+                self._settle(event.key, miss.found.value)
+            elif event.time and event.time > miss.time:
+                self._miss = None
 
-    async def fetch_large(self, keys: Keys) -> bool:
-        """Returns False if a later batch has changed one of the values. The events of that batch will follow."""
+    def _settle(self, key: str, value: bytes | None) -> None:
+        self.changes[key] = value
+        self._large.pop(key, None)
+        if self._miss and self._miss.key == key:
+            self._miss = None
+
+    def refetch_delay(self) -> float | None:
+        """The seconds after which `complete` is due even without an event."""
+        return self._refetch_at - time.monotonic() if self._is_at_end and self._miss else None
+
+    async def complete(self, keys: Keys) -> bool:
+        """Fetches the large values at the end of a batch. Returns whether the changes can be applied."""
+        if not self._is_at_end or (self._miss and time.monotonic() < self._refetch_at):
+            return False
         while self._large:
-            key, dot = next(iter(self._large.items()))
-            entry = await keys.get(key, at=dot)
-            if entry is None or entry.dot != dot:
+            key, event = next(iter(self._large.items()))
+            entry = await keys.get(key, at=event.dot)
+            if entry is None or entry.dot != event.dot:
+                # A lagging watch reaches the key's first miss soonest.
+                if self._miss is None or self._miss.key != key:
+                    self._miss = Miss(key, entry, max(event.time or EPOCH, (entry and entry.time) or EPOCH))
+                self._refetch_at = time.monotonic() + REFETCH_SECONDS
                 return False
-            self.changes[key] = entry.value
-            del self._large[key]
+            self._settle(key, entry.value)
         return True
 
 
@@ -156,13 +194,21 @@ class Mirror:
     async def _apply(self, watch: AsyncWatch) -> None:
         """Returns if the map must list again."""
         pending = Pending(is_listing=True)
-        async for event in watch:
-            if event.kind == "reset":
-                pending = Pending(is_listing=True)
-                self._set_state(self._is_connected, False)
-                continue
-            pending.add(event)
-            if event.batch_end and await pending.fetch_large(self._keys):
+        while True:
+            try:
+                delay = pending.refetch_delay()
+                event = await (anext(watch) if delay is None else asyncio.wait_for(anext(watch), delay))
+            except StopAsyncIteration:
+                return
+            except TimeoutError:
+                pass
+            else:
+                if event.kind == "reset":
+                    pending = Pending(is_listing=True)
+                    self._set_state(self._is_connected, False)
+                    continue
+                pending.add(event)
+            if await pending.complete(self._keys):
                 self._publish(pending)
                 pending = Pending(is_listing=False)
             elif pending.events > len(self.contents) + MAX_UNAPPLIED_EVENTS:

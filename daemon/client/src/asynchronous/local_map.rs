@@ -1,6 +1,6 @@
 //! The task that keeps a [`LocalMap`] current for the async client.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::time::{sleep, timeout};
 
@@ -9,7 +9,7 @@ use crate::limits::WATCH_PAUSE;
 use crate::local_map::feed::Feed;
 use crate::{ClientError, LocalMap};
 
-/// How often an idle task checks whether its map was dropped.
+/// How often an idle task checks whether its map was dropped, or a fetch is due.
 const IDLE_CHECK: Duration = Duration::from_secs(1);
 
 impl AsyncDatabase {
@@ -48,9 +48,9 @@ async fn advance(
     if let Ok(event) = timeout(IDLE_CHECK, watch.next()).await {
         feed.receive(&event?)?;
     }
-    while let Some((key, read)) = feed.advance() {
+    while let Some((key, read)) = feed.advance(Instant::now()) {
         let value = database.get(&key, &read).await?;
-        feed.fetched(key, value);
+        feed.fetched(key, value, Instant::now());
     }
     Ok(())
 }

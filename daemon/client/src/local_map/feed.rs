@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock, Weak};
+use std::time::{Duration, Instant};
 
 use crdt::Key;
 use crdt::limits::MAX_BLOCK_OPS;
@@ -15,11 +16,36 @@ const MAX_FIRST_INTERRUPTIONS: u32 = 3;
 /// A map lists again once this many events more than it has keys have arrived without the end of a batch. That happens while writes
 /// outpace the watch, and a listing is then the quicker way to a whole state.
 const MAX_UNAPPLIED_EVENTS: usize = 2 * MAX_BLOCK_OPS;
+/// The event that a [`Miss`] waits for may never come, as when an older sibling wins again.
+const REFETCH_DELAY: Duration = Duration::from_secs(1);
 
 /// What the events since the last end of a batch say about a key.
 enum Pending {
     Value(Vec<u8>),
     Deleted,
+}
+
+/// A value that was too large for its event.
+struct Large {
+    dot: String,
+    time_ms: u64,
+}
+
+/// A fetch that was ahead of the watch. Until the watch catches up, further fetches would miss too.
+struct Miss {
+    key: Key,
+    found: Option<Value>,
+    /// The watch has passed the fetch once it reports a value of the key with a later time.
+    time_ms: u64,
+    refetch_at: Instant,
+}
+
+/// A stamp is Unix time in milliseconds, a period, and a counter.
+fn stamp_ms(stamp: &str) -> u64 {
+    stamp
+        .split_once('.')
+        .and_then(|(time, _)| time.parse().ok())
+        .unwrap_or(0)
 }
 
 /// Whether the pending events replace the map's contents or change them.
@@ -36,9 +62,11 @@ pub(crate) struct Feed {
     phase: Phase,
     /// Readers see these only together, at the end of a batch.
     pending: BTreeMap<Key, Pending>,
-    /// The dots of the pending values that were too large for their events, and have yet to be fetched.
-    large: BTreeMap<Key, String>,
-    /// The last event has ended a batch, and no fetch has found a newer value since.
+    /// The pending values that have yet to be fetched.
+    large: BTreeMap<Key, Large>,
+    /// Its key is in `large`.
+    miss: Option<Miss>,
+    /// The last event has ended a batch that is not applied yet.
     is_at_end: bool,
     unapplied_events: usize,
     applied_keys: usize,
@@ -54,6 +82,7 @@ impl Feed {
             phase: Phase::Listing,
             pending: BTreeMap::new(),
             large: BTreeMap::new(),
+            miss: None,
             is_at_end: false,
             unapplied_events: 0,
             applied_keys: 0,
@@ -85,11 +114,12 @@ impl Feed {
                 self.is_at_end = true;
                 self.unapplied_events = 0;
             }
-            WatchEvent::Event { kind, .. } => {
+            WatchEvent::Event { kind, data, .. } => {
                 let Some(record) = event.record() else {
                     return Ok(());
                 };
-                self.record(kind, record)?;
+                let time_ms = data["stamp"].as_str().map_or(0, stamp_ms);
+                self.record(kind, record, time_ms)?;
                 if self.phase != Phase::Listing {
                     self.is_at_end = event.ends_batch();
                     self.unapplied_events += 1;
@@ -104,27 +134,46 @@ impl Feed {
         Ok(())
     }
 
-    fn record(&mut self, kind: &str, record: Record) -> Result<(), ClientError> {
+    fn record(&mut self, kind: &str, record: Record, time_ms: u64) -> Result<(), ClientError> {
         let key = Key::parse(record.key.as_deref().unwrap_or_default());
         let key = key.map_err(|error| ClientError::invalid(true, error))?;
         let dot = record.dot.clone().unwrap_or_default();
-        self.large.remove(&key);
         match record.entry() {
-            Some(entry) => drop(self.pending.insert(key, Pending::Value(entry.value))),
-            None if kind == "put" => drop(self.large.insert(key, dot)),
-            None => drop(self.pending.insert(key, Pending::Deleted)),
+            Some(entry) => self.settle(key, Pending::Value(entry.value)),
+            None if kind == "put" => self.record_large(key, Large { dot, time_ms }),
+            None => self.settle(key, Pending::Deleted),
         }
         Ok(())
     }
 
-    /// At the end of a batch, returns the read of a large value for [`Self::fetched`], or else applies the batch.
-    pub(crate) fn advance(&mut self) -> Option<(Key, ReadOptions)> {
-        if !self.is_at_end {
+    fn record_large(&mut self, key: Key, large: Large) {
+        if let Some(miss) = self.miss.as_mut().filter(|miss| miss.key == key) {
+            if let Some(value) = miss.found.take_if(|value| value.dot == large.dot) {
+                self.settle(key, Pending::Value(value.bytes));
+                return;
+            }
+            if large.time_ms > miss.time_ms {
+                self.miss = None;
+            }
+        }
+        self.large.insert(key, large);
+    }
+
+    fn settle(&mut self, key: Key, change: Pending) {
+        self.large.remove(&key);
+        self.miss.take_if(|miss| miss.key == key);
+        self.pending.insert(key, change);
+    }
+
+    /// At the end of a batch, returns the read of a large value for [`Self::fetched`], or else applies the batch. After a miss, a read can
+    /// become due without an event.
+    pub(crate) fn advance(&mut self, now: Instant) -> Option<(Key, ReadOptions)> {
+        if !self.is_at_end || self.miss.as_ref().is_some_and(|miss| now < miss.refetch_at) {
             return None;
         }
-        if let Some((key, dot)) = self.large.first_key_value() {
+        if let Some((key, large)) = self.large.first_key_value() {
             let read = ReadOptions {
-                at: dot.parse().ok(),
+                at: large.dot.parse().ok(),
                 ..ReadOptions::default()
             };
             return Some((key.clone(), read));
@@ -133,14 +182,26 @@ impl Feed {
         None
     }
 
-    /// A value with another dot belongs to a later batch, whose events follow.
-    pub(crate) fn fetched(&mut self, key: Key, value: Option<Value>) {
-        match value.filter(|value| Some(&value.dot) == self.large.get(&key)) {
-            Some(value) => {
-                self.large.remove(&key);
-                self.pending.insert(key, Pending::Value(value.bytes));
-            }
-            None => self.is_at_end = false,
+    /// A value with another dot belongs to a later batch, and is kept for its event.
+    pub(crate) fn fetched(&mut self, key: Key, mut found: Option<Value>, now: Instant) {
+        let Some(large) = self.large.get(&key) else {
+            return;
+        };
+        let refetch_at = now + REFETCH_DELAY;
+        if let Some(value) = found.take_if(|value| value.dot == large.dot) {
+            self.settle(key, Pending::Value(value.bytes));
+        } else if let Some(miss) = self.miss.as_mut().filter(|miss| miss.key == key) {
+            // A lagging watch reaches the key's first miss soonest.
+            miss.refetch_at = refetch_at;
+        } else {
+            let found_ms = found.as_ref().map_or(0, |value| stamp_ms(&value.stamp));
+            let time_ms = large.time_ms.max(found_ms);
+            self.miss = Some(Miss {
+                key,
+                found,
+                time_ms,
+                refetch_at,
+            });
         }
     }
 
@@ -171,6 +232,7 @@ impl Feed {
         self.phase = Phase::Listing;
         self.pending.clear();
         self.large.clear();
+        self.miss = None;
         self.is_at_end = false;
         self.unapplied_events = 0;
     }

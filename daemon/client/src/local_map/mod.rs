@@ -5,6 +5,7 @@ pub(crate) mod feed;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, PoisonError, RwLock};
+use std::time::Instant;
 
 use crdt::Key;
 
@@ -81,9 +82,9 @@ fn advance(database: &Database, watch: &mut Watch, feed: &mut Feed) -> Result<()
     if let Some(event) = watch.step() {
         feed.receive(&event?)?;
     }
-    while let Some((key, read)) = feed.advance() {
+    while let Some((key, read)) = feed.advance(Instant::now()) {
         let value = database.get(&key, &read)?;
-        feed.fetched(key, value);
+        feed.fetched(key, value, Instant::now());
     }
     Ok(())
 }
