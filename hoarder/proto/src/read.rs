@@ -156,6 +156,7 @@ impl Request {
 
 /// A message from the holder, which sends `Started`, the records and then `End`. It may send `Failed` at any point.
 #[derive(Debug, Clone, PartialEq)]
+#[expect(clippy::large_enum_variant, reason = "most responses are records")]
 pub enum Response {
     /// The read is open.
     Started {
