@@ -227,20 +227,26 @@ def test_purge_finishes_once_another_program_closes_a_file(cluster: Cluster, tmp
     wait_until(lambda: not with_secret())
 
 
-def test_killed_export_leaves_no_copy_of_its_backup(node: Node, tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_read_only", [False, True])
+def test_killed_export_leaves_no_copy_of_its_backup(node: Node, tmp_path: Path, is_read_only: bool) -> None:
     def tables() -> list[Path]:
         return [path for path in scratch.rglob("*") if path.suffix in (".sst", ".blob")]
 
     scratch = tmp_path / "scratch"
     scratch.mkdir()
     # More than a pipe holds.
-    node.put("/large", secrets.token_bytes(500_000))
+    for number in range(4):
+        node.put(f"/{number}", secrets.token_bytes(500_000))
     node.cli("backup", windows_path(tmp_path / "backups"))
+    if is_read_only:
+        run("chmod", "-R", "a-w", tmp_path / "backups")
     command = ["wine", "cmd", "/c", f"set TMP={windows_path(scratch)}&& {windows_path(ZIPPED)} export --backup backups"]
     with subprocess.Popen(command, cwd=tmp_path, env=ENVIRONMENT, stdout=subprocess.PIPE) as export:
         assert export.stdout
         assert export.stdout.read(1)
         assert tables()
+        if not is_read_only:
+            node.cli("backup", windows_path(tmp_path / "backups"))
         run("pkill", "-KILL", "-f", r"^\S*kvdb\.exe export --backup backups")
     wait_until(lambda: not tables())
 

@@ -24,6 +24,7 @@ const UNSUPPORTED: [u32; 3] = [
     ERROR_INVALID_PARAMETER,
     ERROR_NOT_SUPPORTED,
 ];
+const MIN_LINKED_BYTES: u64 = 1 << 20;
 const RENAME_RETRIES: usize = 40;
 const RENAME_PAUSE: Duration = Duration::from_millis(50);
 
@@ -142,7 +143,10 @@ pub(crate) fn lock_readable(file: &File) -> io::Result<()> {
 
 /// A symbolic link needs a privilege, and RocksDB would read the link's own size.
 pub(crate) fn link_for_reading(original: &Path, link: &Path) -> io::Result<()> {
-    if fs::hard_link(original, link).is_ok() {
+    // A link would keep a backup from replacing a small file, as each one does. A link to a read-only file could not be deleted.
+    let metadata = fs::metadata(original)?;
+    let may_link = metadata.len() >= MIN_LINKED_BYTES && !metadata.permissions().readonly();
+    if may_link && fs::hard_link(original, link).is_ok() {
         delete_at_exit(link);
         return Ok(());
     }
@@ -152,7 +156,7 @@ pub(crate) fn link_for_reading(original: &Path, link: &Path) -> io::Result<()> {
     io::copy(&mut File::open(original)?, &mut copy).map(drop)
 }
 
-/// Windows closes the handle however the process ends. A read-only file refuses this, and the caller's own cleanup then removes it.
+/// Windows closes the handle however the process ends. If the file cannot be opened, only the caller's own cleanup removes it.
 fn delete_at_exit(path: &Path) {
     let mut options = File::options();
     options
