@@ -475,9 +475,9 @@ def stored_file(user: User) -> bytes | None:
     return response.content if response.ok else None
 
 
-def wait_for_chunks(user: User) -> None:
+def wait_for_chunks(user: User, member: Node | None = None) -> None:
     def is_stored() -> bool:
-        files = user.fleet.admin.json("GET", "list-files", params={"prefix": user.key()})["files"]
+        files = (member or user.fleet.admin).json("GET", "list-files", params={"prefix": user.key()})["files"]
         return any(upload["stored"] >= 2 * CHUNK_BYTES for file in files for upload in file["unfinished"])
 
     wait_until(is_stored)
@@ -562,7 +562,8 @@ def test_upload_resumes_only_from_matching_chunks(user: User, tmp_path: Path) ->
 
 def test_upload_resumes_at_the_next_server(user: User, tmp_path: Path) -> None:
     content = random_file(tmp_path / "source")
-    with Relay(user.fleet.admin, CUT_BYTES, lambda: wait_for_chunks(user)) as relay:
+    # The first server has a chunk before the next one does.
+    with Relay(user.fleet.admin, CUT_BYTES, lambda: wait_for_chunks(user, user.fleet.nodes[0])) as relay:
         db = user.connect([relay.url, user.fleet.urls[0]])
         assert db("put_file", user.key(), path=str(tmp_path / "source"))["resumed"] >= 2 * CHUNK_BYTES
     assert stored_file(user) == content
