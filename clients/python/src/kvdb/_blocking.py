@@ -126,8 +126,14 @@ class Blocking[Inner]:
         """Does what the asynchronous `close` does. It has no effect once the client is closed, or on another process."""
         self._reopen = None
         inner: Any = self._inner
-        if not self._runner.closed and not self._runner.forked:
+        if self._runner.closed or self._runner.forked:
+            return
+        try:
             self._runner.run(inner.close())
+        except Error:
+            # Another thread has closed the client meanwhile, as after the death of its node.
+            if not self._runner.closed:
+                raise
 
     def __enter__(self) -> Self:
         return self

@@ -252,8 +252,10 @@ class AsyncLocalMap(View):
 
     def _current(self) -> Contents:
         self._transport.check_process()
+        if self._transport.failure:
+            raise Error(self._transport.closed_message)
         if self._task.cancelled():
-            raise Error(self._transport.closed_message if self._transport.failure else "the map is closed")
+            raise Error("the map is closed")
         if self._task.done():
             self._task.result()
         return self._mirror.contents
