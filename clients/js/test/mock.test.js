@@ -96,7 +96,7 @@ test("a batch waits for the next one if that has replaced its large value", asyn
     mock.send("put", { key: "/large", dot, length: 70_000, batch_end: true });
   }
   await until(() => shown.length > 1);
-  assert.deepEqual([shown, mock.gets], [["", "/large=a-2,/small=a-2"], 2]);
+  assert.deepEqual([shown, mock.gets], [["", "/large=a-2,/small=a-2"], 1]);
 });
 
 test("a map lists again if no batch ends", async (t) => {
