@@ -397,7 +397,7 @@ on_exit() {
 start() {
   prepare
   if [ -z "${KVDB_DEMO_BINARY:-}" ]; then
-    say 'Building kvdb (about 25 CPU minutes the first time)'
+    say 'Building kvdb (about 30 CPU minutes the first time)'
     scripts/build.sh kvdb
   fi
   [ -x "$KVDB" ] || die "$KVDB is not an executable; unset KVDB_DEMO_BINARY to build it"
