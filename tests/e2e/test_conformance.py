@@ -33,6 +33,7 @@ RETRY_MS = TIMEOUT * 1000 * 3 // 4
 # Leaves a loaded machine some seconds for a renewal.
 SHORT_TTL_MS = 9000
 LEASE_TTL_MS = 3000
+BURST_CALLS = 150
 CHUNK_BYTES = 512 << 10
 FILE_BYTES = 4 * CHUNK_BYTES + 1
 # Where a relay interrupts a file.
@@ -969,9 +970,9 @@ def test_overload_is_reported_waited_out_or_avoided(users: list[User], fleet: Fl
         assert (len(set(requests)), statuses[0], statuses[-1], user.stored()) == (1, 429, 200, b"v")
 
 
-def test_burst_of_concurrent_calls_is_written_completely(users: list[User], calls: int = 150) -> None:
+def test_burst_of_concurrent_calls_is_written_completely(users: list[User]) -> None:
     def case(user: User) -> None:
-        db, keys = user.connect(), [user.key(str(index)) for index in range(calls)]
+        db, keys = user.connect(), [user.key(str(index)) for index in range(BURST_CALLS)]
         db("put_all", keys=keys)
         assert values(db("list", user.prefix)) == {key: key.encode() for key in keys}
 

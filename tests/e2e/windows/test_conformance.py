@@ -37,9 +37,13 @@ def test_overload_is_reported_waited_out_or_avoided(users: list[User], fleet: Fl
         pass
 
 
-def test_burst_of_concurrent_calls_is_written_completely(user: User) -> None:  # noqa: F811
+def test_burst_of_concurrent_calls_is_written_completely(
+    user: User,  # noqa: F811
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """A small burst, since Wine's server spins on each socket with unread data, and then starves every Windows process."""
-    suite.test_burst_of_concurrent_calls_is_written_completely([user], calls=16)
+    monkeypatch.setattr(suite, "BURST_CALLS", 16)
+    suite.test_burst_of_concurrent_calls_is_written_completely([user])
 
 
 @suite.with_leases
