@@ -96,11 +96,10 @@ impl Fleet {
                     return Ok(record);
                 };
                 if !is_upgraded.load(Ordering::Relaxed) {
-                    let marks_batches = match fleet.upgrade() {
-                        Some(fleet) => fleet.look(|it, _| it.marks_batches()).await?,
-                        None => false,
+                    let marks_batches = |fleet: Fleet| async move {
+                        matches!(fleet.look(|it, _| it.marks_batches()).await, Ok(true))
                     };
-                    if !marks_batches {
+                    if !fleet.check(marks_batches).await {
                         return Ok(Record::Update(update));
                     }
                     is_upgraded.store(true, Ordering::Relaxed);

@@ -20,7 +20,7 @@ pub(super) type Silence = Option<Duration>;
 impl WeakFleet {
     /// Runs a check as a task, so that a reader that stops polling holds neither a handle nor a slot in the command queue.
     /// `false` if the fleet is gone.
-    async fn check<F: Future<Output = bool> + Send + 'static>(
+    pub(super) async fn check<F: Future<Output = bool> + Send + 'static>(
         &self,
         check: impl FnOnce(Fleet) -> F,
     ) -> bool {
