@@ -6,7 +6,7 @@ use crdt::limits::MAX_BLOCK_BYTES;
 
 /// Maximum size of a sync frame, excluding its length prefix: the largest block plus its envelope.
 pub const MAX_FRAME_BYTES: usize = MAX_BLOCK_BYTES + (64 << 10);
-/// Blocks of up to this many bytes share a frame; a larger block has its own.
+/// Blocks of up to this many bytes share a frame; a larger block, or an edge replica's rebase, has its own.
 pub const BLOCKS_FRAME_BYTES: usize = 64 << 10;
 /// Most blocks in one frame.
 pub const MAX_FRAME_BLOCKS: usize = 4_096;

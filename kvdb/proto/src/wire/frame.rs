@@ -5,11 +5,11 @@
 //!
 //! | Kind | Fields |
 //! | --- | --- |
-//! | 0 hello | version (1), features (bits: 1 reads format version 2, 2 offers standby, 4 wants it, 8 reads the frames of `catch_up`, 16 paces acknowledgements, 32 reads `packed` blocks, 64 reads blocks of version 3, 128 reads the frames of `spread` and needs no gossipsub, 256 reads the frames of `backfill`, 512 takes chosen blocks from their proposal), largest frame, credit |
+//! | 0 hello | version (1), features (bits: 1 reads format version 2, 2 offers standby, 4 wants it, 8 reads the frames of `catch_up`, 16 paces acknowledgements, 32 reads `packed` blocks, 64 reads blocks of version 3, 128 reads the frames of `spread` and needs no gossipsub, 256 reads the frames of `backfill`, 512 takes chosen blocks from their proposal, 1024 takes a rebase in one frame, also beyond the credit), largest frame, credit |
 //! | 1 open, 2 close, 7 dropped | none; `close` is echoed unless two cross |
 //! | 3 have | 0 request or 1 response, VV hash, entry count, heads hash, digest (all ones if the sender omits values) |
 //! | 4 have list | `[writer, seq, floor, …]` (up to 2,048 entries), last-part flag |
-//! | 5 blocks | list of 1 to 4,096 blocks in merge order: 64 KiB, or one larger block |
+//! | 5 blocks | list of 1 to 4,096 blocks in merge order: 64 KiB, one larger block, or the blocks of one rebase |
 //! | 6 ack | bytes consumed in this session, changed durable entries `[writer, seq, …]` |
 //! | 8 error | code (1 version, 2 protocol, 3 limit), up to 512 bytes of text as a byte string |
 //! | 16 want | none, or to resume: boot id, view, chunks received, cursor |

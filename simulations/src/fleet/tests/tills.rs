@@ -13,6 +13,7 @@ use kvdb_proto::internal::CopyRecord;
 use super::harness::{Harness, SECOND, TIMEOUT, Write, name, put};
 use crate::fleet::request;
 use crate::observe::{End, NodeId};
+use crate::time::Time;
 
 const MEMBERS: usize = 3;
 const TILLS: [NodeId; 2] = [3, 4];
@@ -691,4 +692,69 @@ fn till_learns_a_grant_only_once_a_majority_stores_it() {
     }
     shop.fleet.reconnect();
     shop.fleet.until(60, may_write);
+}
+
+/// Whether a node's keys show a whole number of the batches of `rebase_arrives_whole_on_every_node`.
+fn has_whole_orders(shop: &Shop, node: NodeId, orders: usize) -> bool {
+    let store = shop.fleet.world.process(node).unwrap().engine.store();
+    let view = store.view(&shop.sales).unwrap();
+    let length = |key: &str| {
+        let row = view.row(&key.parse().unwrap()).unwrap();
+        row.siblings().first().map(|it| it.len as usize)
+    };
+    let count = |prefix: &str| {
+        let keys = (0..orders).map(|number| format!("{prefix}/{number}"));
+        keys.filter_map(|key| length(&key)).count()
+    };
+    let closed = length("/in/closed").unwrap_or(0);
+    count("/in/done") == closed && count("/in/open") == orders - closed
+}
+
+#[test]
+fn rebase_arrives_whole_on_every_node() {
+    const ORDERS: usize = 12;
+    let [till, other] = TILLS;
+    let key = |text: String| Key::parse(&text).unwrap();
+    for len in [10, 10_000, 300_000] {
+        let mut shop = Shop::open();
+        for number in 0..ORDERS {
+            shop.write(other, put(key(format!("/in/open/{number}")), "new"));
+        }
+        shop.fleet.run(5 * SECOND);
+        shop.settle();
+        shop.receipts.take();
+        shop.set_online(till, false);
+        shop.fleet.cut(till, other);
+        shop.put(till, "/out/price");
+        for number in 0..ORDERS {
+            let batch = vec![
+                put(key("/in/closed".into()), vec![0; number + 1]),
+                put(key(format!("/in/done/{number}")), vec![7; len]),
+                LocalOp::new(key(format!("/in/open/{number}")), Change::Tombstone),
+            ];
+            let id = request(shop.fleet.world.fleet.number());
+            let write = crdt::internal::Write::from_local(batch, Some(id));
+            let check = |_: &mut _, result: Result<_, _>| assert!(result.is_ok());
+            (shop.fleet.world).write_locally(till, shop.sales, write, Durability::Sync, check);
+            shop.fleet.run(100);
+        }
+        shop.regrant("sales", &["/in"]);
+        shop.set_online(till, true);
+        for _ in 0..600 {
+            let next = shop.fleet.world.now + Time::ms(100);
+            shop.fleet.world.retry_withheld_work();
+            while shop.fleet.world.step(next) {
+                for node in (0..MEMBERS).chain([other]) {
+                    assert!(has_whole_orders(&shop, node, ORDERS), "{len}: node {node}");
+                }
+            }
+            shop.fleet.world.rest_until(next);
+        }
+        assert_eq!(shop.record(till).unwrap().excluded, 1);
+        assert_eq!(
+            shop.fleet.vv(other, shop.sales),
+            shop.fleet.vv(till, shop.sales)
+        );
+        assert_eq!(shop.siblings(&key("/in/closed".into())), 1);
+    }
 }

@@ -62,6 +62,22 @@ impl SendWindow {
         allowed
     }
 
+    /// Adds blocks of `len` bytes in all as if they were one, if the credit allows it.
+    pub(super) fn try_send_together(
+        &mut self,
+        mut dots: impl Iterator<Item = Dot>,
+        len: u64,
+    ) -> bool {
+        let allowed = dots.next().is_some_and(|first| self.try_send(first, len));
+        if allowed {
+            self.blocks.extend(dots.map(|dot| SentBlock {
+                dot,
+                unacked_bytes: 0,
+            }));
+        }
+        allowed
+    }
+
     /// Applies a cumulative acknowledgement; `false` if it decreases or exceeds the bytes sent.
     pub(super) fn acknowledge(&mut self, total: u64) -> bool {
         if !(self.acked..=self.sent).contains(&total) {
@@ -99,7 +115,7 @@ pub(super) struct ReceiveWindow {
 }
 
 impl ReceiveWindow {
-    /// Counts a block; `false` if the peer exceeded its credit.
+    /// Counts the blocks of a frame; `false` if the peer exceeded its credit.
     pub(super) fn receive(&mut self, len: u64) -> bool {
         let allowed = fits(self.received - self.acked, len, SYNC_CREDIT_BYTES);
         self.received += len;
@@ -124,7 +140,7 @@ impl ReceiveWindow {
     }
 }
 
-/// A block larger than the credit may be in flight on its own.
+/// A frame larger than the credit may be in flight on its own.
 fn fits(in_flight: u64, len: u64, credit: u64) -> bool {
     in_flight == 0 || in_flight + len <= credit
 }

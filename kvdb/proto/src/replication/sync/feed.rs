@@ -229,17 +229,13 @@ impl SyncMachine {
         else {
             return;
         };
-        let mut bytes = 0;
-        let mut wrong = None;
+        let bytes = blocks.iter().map(|it| it.bytes().len() as u64).sum();
+        let within_credit = session.receiver.receive(bytes);
+        let mut wrong = (!within_credit).then_some(Misbehaviour::Credit);
         for block in &blocks {
-            let len = block.bytes().len() as u64;
-            let within_credit = session.receiver.receive(len);
             if block.database() != database && !active(Mutation::ForeignBlockTaken) {
                 wrong = Some(Misbehaviour::ForeignBlock);
-            } else if !within_credit {
-                wrong = Some(Misbehaviour::Credit);
             }
-            bytes += len;
             if let Some(proposed) = &mut session.proposed {
                 proposed.observe(block);
             }

@@ -25,6 +25,7 @@ pub(super) mod offers;
 mod peer;
 pub(super) mod peer_states;
 mod ranges;
+mod rebases;
 mod relay;
 mod round;
 mod sender;

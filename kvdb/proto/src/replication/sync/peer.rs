@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
 use crdt::internal::ProposedBlocks;
 
 use super::catch_up::backfill::BackfillPhase;
@@ -13,9 +14,9 @@ use super::source::Arrivals;
 use super::*;
 use crate::access::Access;
 use crate::limits::replication::{
-    FIRST_QUESTION_WAIT, MAX_FEEDS_PER_DATABASE, MAX_FRAME_BYTES, MAX_SESSIONS_PER_SECOND,
-    MAX_STRANGE_DATABASES, MAX_SYNC_CREDIT_BYTES, REPLICA_ACK_GAP, REPLICA_SYNC_GAP,
-    STANDBY_ACK_GAP, WIDE_PEERS,
+    BLOCKS_FRAME_BYTES, FIRST_QUESTION_WAIT, MAX_FEEDS_PER_DATABASE, MAX_FRAME_BYTES,
+    MAX_SESSIONS_PER_SECOND, MAX_STRANGE_DATABASES, MAX_SYNC_CREDIT_BYTES, REPLICA_ACK_GAP,
+    REPLICA_SYNC_GAP, STANDBY_ACK_GAP, WIDE_PEERS,
 };
 use crate::wire::Hello;
 use crate::wire::catch_up::AnyFrame;
@@ -39,6 +40,7 @@ const READS_LINKS: u64 = 64;
 pub(super) const SPREADS: u64 = 128;
 const BACKFILLS: u64 = 256;
 pub(super) const READS_CHOSEN: u64 = 512;
+pub(super) const TAKES_WHOLE_REBASES: u64 = 1024;
 
 /// The stream with one peer.
 #[derive(Debug, Default)]
@@ -140,7 +142,10 @@ impl SyncMachine {
         } else {
             0
         };
-        let features = READS_FORMAT_2 | READS_LINKS | standby | rows | metered | standalone;
+        // A rebase that a link cannot carry in one frame falls back on the frames of a catch-up.
+        let rebases = if rows == 0 { 0 } else { TAKES_WHOLE_REBASES };
+        let features =
+            READS_FORMAT_2 | READS_LINKS | standby | rows | metered | standalone | rebases;
         self.last_stream.0 += 1;
         let peer = Peer {
             stream: self.last_stream,
@@ -179,8 +184,9 @@ impl SyncMachine {
         if let Some(chosen) = peer.references.replace(&frame) {
             return chosen;
         }
-        let has_several_blocks = matches!(&frame, Frame::Blocks { blocks, .. } if blocks.len() > 1);
-        if has_several_blocks && peer.shares(READS_PACKED) {
+        let is_packable = matches!(&frame, Frame::Blocks { blocks, .. }
+            if blocks.len() > 1 && blocks.iter().map(Bytes::len).sum::<usize>() <= BLOCKS_FRAME_BYTES);
+        if is_packable && peer.shares(READS_PACKED) {
             AnyFrame::Packed(frame)
         } else {
             AnyFrame::Sync(frame)
@@ -505,6 +511,7 @@ impl SyncMachine {
             session.backfill = BackfillPhase::Unasked;
         }
         session.sender.unreadable = (!peer.shares(READS_LINKS)).then(VersionVector::default);
+        session.sender.sends_whole_rebases = peer.shares(TAKES_WHOLE_REBASES);
         let proposed = peer.shares(READS_CHOSEN).then(ProposedBlocks::default);
         if session.pulls {
             session.proposed = proposed;

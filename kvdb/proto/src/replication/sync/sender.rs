@@ -12,6 +12,7 @@ use super::ReadFrom;
 use super::catch_up::Resume;
 use super::chosen::MIN_SPLIT_BYTES;
 use super::credit::SendWindow;
+use super::rebases::{QueuedBlock, leading_rebase};
 use super::relay::Relay;
 use crate::engine::types::{LogChunk, Progress};
 use crate::limits::replication::{
@@ -20,13 +21,6 @@ use crate::limits::replication::{
 use crate::replication::Moment;
 use crate::replication::local::Local;
 use crate::wire::spread::Feed;
-
-/// An encoded block that waits to be sent.
-#[derive(Debug)]
-struct QueuedBlock {
-    dot: Dot,
-    bytes: Bytes,
-}
 
 /// The blocks of one frame.
 #[derive(Debug, Default)]
@@ -37,6 +31,10 @@ pub(super) struct NextFrame {
 }
 
 #[derive(Debug, Default)]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "facts that vary independently"
+)]
 pub(super) struct Sender {
     /// Blocks that the peer has, that are in flight to it, or that it has chosen to get elsewhere.
     pub(super) assumed: VersionVector,
@@ -69,6 +67,8 @@ pub(super) struct Sender {
     pub(super) unreadable: Option<VersionVector>,
     /// Set if the peer is an edge replica that takes chosen blocks from their proposal; see `chosen`.
     pub(super) proposed: Option<ProposedBlocks>,
+    /// The peer accepts a frame of several blocks that exceeds the credit; see `rebases`.
+    pub(super) sends_whole_rebases: bool,
 }
 
 /// Whether the peer was offered rows instead of blocks.
@@ -372,7 +372,11 @@ impl Sender {
         let mut reference = None;
         let mut frame_bytes = 0;
         self.skip_unwanted();
-        while let Some(QueuedBlock { dot, bytes }) =
+        if let Some(count) = self.queued_rebase() {
+            let blocks = self.take_rebase(count, is_held);
+            return NextFrame { blocks, reference };
+        }
+        while let Some(next @ QueuedBlock { dot, bytes }) =
             self.queue.front().filter(|_| !self.is_withholding())
         {
             frame_bytes += bytes.len();
@@ -381,7 +385,8 @@ impl Sender {
             let full = blocks.len() >= MAX_FRAME_BLOCKS
                 || frame_bytes > BLOCKS_FRAME_BYTES
                 || reference.is_some()
-                || (is_proposed && bytes.len() >= MIN_SPLIT_BYTES);
+                || (is_proposed && bytes.len() >= MIN_SPLIT_BYTES)
+                || (self.sends_whole_rebases && next.rebasing_replica().is_some());
             if is_held(dot)
                 || (full && !blocks.is_empty())
                 || !self.window.try_send(*dot, bytes.len() as u64)
@@ -391,23 +396,69 @@ impl Sender {
             if is_proposed && blocks.is_empty() {
                 reference = Some(*dot);
             }
-            if let Some(proposed) = &mut self.proposed
-                && let Ok(block) = Block::from_store(bytes.clone())
-            {
-                proposed.observe(&block);
-            }
-            self.assumed.raise(dot.replica, dot.seq);
-            blocks.extend(self.queue.pop_front().map(|it| it.bytes));
+            blocks.extend(self.pop_sent());
             self.skip_unwanted();
         }
         NextFrame { blocks, reference }
     }
 
+    /// Counts the next block as sent, because its last piece leaves. Nothing else may be in flight.
+    pub(super) fn sent_in_pieces(&mut self) {
+        if let Some(QueuedBlock { dot, bytes }) = self.queue.front()
+            && self.window.try_send(*dot, bytes.len() as u64)
+        {
+            self.pop_sent();
+        }
+    }
+
+    /// Removes the first queued block, which the window has accepted.
+    fn pop_sent(&mut self) -> Option<Bytes> {
+        let QueuedBlock { dot, bytes } = self.queue.pop_front()?;
+        if let Some(proposed) = &mut self.proposed
+            && let Ok(block) = Block::from_store(bytes.clone())
+        {
+            proposed.observe(&block);
+        }
+        self.assumed.raise(dot.replica, dot.seq);
+        Some(bytes)
+    }
+
+    /// How many of the first queued blocks are a rebase that goes in one frame. A peer that needs rows gets the rebase with those.
+    fn queued_rebase(&self) -> Option<usize> {
+        if !self.sends_whole_rebases || self.needs_snapshot() {
+            return None;
+        }
+        leading_rebase(&self.queue)
+    }
+
+    /// Whether the log may have more of a rebase of which this many blocks are queued.
+    fn may_continue(&self, count: usize) -> bool {
+        count == self.queue.len() && !self.at_end()
+    }
+
+    /// Takes all blocks of the queued rebase, or none if it must wait for a read, a hold or credit.
+    fn take_rebase(&mut self, count: usize, is_held: impl Fn(&Dot) -> bool) -> Vec<Bytes> {
+        let rebase = || self.queue.iter().take(count);
+        if self.may_continue(count) || rebase().any(|block| is_held(&block.dot)) {
+            return Vec::new();
+        }
+        let bytes = rebase().map(|block| block.bytes.len() as u64).sum();
+        let dots = self.queue.iter().take(count).map(|block| block.dot);
+        if !self.window.try_send_together(dots, bytes) {
+            return Vec::new();
+        }
+        (0..count).filter_map(|_| self.pop_sent()).collect()
+    }
+
     /// How many bytes to read from the log, if a read is needed.
     pub(super) fn wanted_bytes(&self) -> Option<u64> {
         let sending = self.knows_peer() && (self.live || self.catching_up) && !self.at_end();
-        let idle = self.read == LogRead::Idle && self.queue.is_empty() && !self.is_withholding();
-        self.window.refill().filter(|_| sending && idle)
+        if !sending || self.read != LogRead::Idle || self.is_withholding() {
+            return None;
+        }
+        let lacks_blocks = self.queue.is_empty()
+            || (self.queued_rebase()).is_some_and(|count| self.may_continue(count));
+        self.window.refill().filter(|_| lacks_blocks)
     }
 
     pub(super) fn start_read(&mut self, local: Option<&Local>) -> ReadFrom {

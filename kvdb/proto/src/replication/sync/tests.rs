@@ -10,6 +10,7 @@ mod hostile;
 mod members;
 mod metered;
 mod ranges;
+mod rebases;
 mod repairs;
 mod slow_links;
 mod spreading;

@@ -68,8 +68,7 @@ impl SyncMachine {
         sender.resume = Resume::Awaiting;
         if range.end == block.len() {
             sender.resume = Resume::Done;
-            // A large block fills a frame alone.
-            sender.next_frame(|_| false);
+            sender.sent_in_pieces();
         }
         let piece = CatchUpFrame::Piece(dot, block.len(), range.start, copy_of(&block, range));
         (self.catch_up.actions).push(Action::Send(session.peer, session.database, piece));
