@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use kvdb::{NetworkError, Node, NodeConfig, OpenError, StoreOpenError};
 
-use super::{ChosenPort, Kvdb};
+use super::{ChosenPort, Kvdb, is_running};
 use crate::driver::{Imports, MemberSetup, ZoneSetting};
 use crate::group::Groups;
 use crate::handle::Barrier;
@@ -135,6 +135,11 @@ impl Startup {
                     races += 1;
                 }
                 Err(error) if is_in_use(&error) && began.elapsed() < self.release_timeout => {}
+                // The ports are bound first, and the directory's own node may have them.
+                Err(error) if is_in_use(&error) && is_running(&self.node.base.data_dir) => {
+                    let path = self.node.base.data_dir.join("store");
+                    return Err(StoreOpenError::Locked { path }.into());
+                }
                 Err(error) => return Err(error),
             }
             tokio::time::sleep(RETRY_DELAY).await;

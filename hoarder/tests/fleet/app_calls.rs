@@ -164,6 +164,18 @@ async fn replica_counts_unsent_writes_and_a_merge_sees_the_authors() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn second_node_on_a_directory_names_the_directory_and_not_its_port() {
+    let directory = tempfile::tempdir().unwrap();
+    let address = ([127, 0, 0, 1], harness::free_port()).into();
+    let builder = || Kvdb::builder(directory.path()).listen(address);
+    let first = builder().open().await.unwrap();
+    let error = builder().open().await.unwrap_err();
+    assert!(error.is_in_use());
+    assert!(error.to_string().contains("another process"), "{error}");
+    first.close().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retry_settles_an_unconfirmed_write_without_repeating_it() {
     let directory = tempfile::tempdir().unwrap();
     let builder = || Kvdb::builder(directory.path()).listen(([127, 0, 0, 1], 0).into());
