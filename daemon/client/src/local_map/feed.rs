@@ -48,6 +48,26 @@ fn stamp_ms(stamp: &str) -> u64 {
         .unwrap_or(0)
 }
 
+/// Whether a key is a file's head, `KEY/kvdb-file-ID`, or one of the chunks below that.
+fn is_part_of_file(key: &str) -> bool {
+    let is_hex = |text: &str, len| {
+        text.len() == len
+            && text
+                .bytes()
+                .all(|it| matches!(it, b'0'..=b'9' | b'a'..=b'f'))
+    };
+    let is_chunk = |(index, checksum): (&str, &str)| {
+        index.len() == 8 && index.bytes().all(|it| it.is_ascii_digit()) && is_hex(checksum, 32)
+    };
+    match key.split_once("/kvdb-file-") {
+        None | Some(("", _)) => false,
+        Some((_, rest)) => match rest.split_once('/') {
+            Some((id, chunk)) => is_hex(id, 32) && chunk.split_once('-').is_some_and(is_chunk),
+            None => is_hex(rest, 32),
+        },
+    }
+}
+
 /// Whether the pending events replace the map's contents or change them.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
@@ -118,11 +138,14 @@ impl Feed {
                 let Some(record) = event.record() else {
                     return Ok(());
                 };
-                let time_ms = data["stamp"].as_str().map_or(0, stamp_ms);
-                self.record(kind, record, time_ms)?;
+                let is_kept = !record.key.as_deref().is_some_and(is_part_of_file);
+                if is_kept {
+                    let time_ms = data["stamp"].as_str().map_or(0, stamp_ms);
+                    self.record(kind, record, time_ms)?;
+                }
                 if self.phase != Phase::Listing {
                     self.is_at_end = event.ends_batch();
-                    self.unapplied_events += 1;
+                    self.unapplied_events += usize::from(is_kept);
                 }
             }
         }

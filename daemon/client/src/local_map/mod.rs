@@ -16,7 +16,8 @@ use feed::Feed;
 type Values = BTreeMap<Key, Vec<u8>>;
 type Contents = Result<Values, ClientError>;
 
-/// The values below a prefix, which a watch keeps current. It shows each batch whole. During an outage, the map keeps its last contents.
+/// The values below a prefix, which a watch keeps current. It shows each batch whole, and leaves out files. During an outage, the map
+/// keeps its last contents.
 ///
 /// Clones share the map. Its watch ends soon after the last one is dropped.
 #[derive(Clone)]
