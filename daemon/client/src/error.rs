@@ -22,19 +22,21 @@ pub struct FailedCondition {
     pub current: Option<String>,
 }
 
-/// A problem document, with the field that the released type lacks.
+/// A problem document, with the fields that the released type lacks.
 #[derive(Deserialize)]
 pub(crate) struct WriteProblem {
     #[serde(flatten)]
     problem: Problem,
     #[serde(default, rename = "final")]
     is_final: bool,
+    reason: Option<Box<str>>,
 }
 
 impl WriteProblem {
     pub(crate) fn into_error(self) -> ClientError {
         ClientError {
             is_final: self.is_final,
+            reason: self.reason,
             ..self.problem.into()
         }
     }
@@ -50,6 +52,7 @@ impl WriteProblem {
 pub struct ClientError {
     message: String,
     request: Option<Box<str>>,
+    reason: Option<Box<str>>,
     /// The attempt would fail again at this server until an operator acts.
     pub(crate) misconfigured: bool,
     /// The server has neither responded nor closed the connection, so it may still be working on the request.
@@ -69,6 +72,7 @@ impl ClientError {
         Self {
             message: message.to_string(),
             request: None,
+            reason: None,
             misconfigured: false,
             is_silence: false,
             is_final: false,
@@ -205,6 +209,11 @@ impl ClientError {
         self.problem.as_ref().map(|problem| problem.code)
     }
 
+    /// Why a ticket or a change of a group was refused, such as `expired_ticket`, where the code alone does not say.
+    pub fn reason(&self) -> Option<&str> {
+        self.reason.as_deref()
+    }
+
     /// The request id of a put, delete, touch or batch that may exist. Repeat the write with it as
     /// [`WriteOptions::request`](crate::WriteOptions::request) to learn the outcome.
     pub fn request(&self) -> Option<&str> {
@@ -240,6 +249,7 @@ impl ClientError {
     pub fn after_unknown(mut self) -> Self {
         if self.outcome == Outcome::NotWritten && !self.is_final {
             self.outcome = Outcome::MaybeWritten;
+            self.message = self.message.replace("; nothing was written", "");
             self.message
                 .push_str("; an earlier attempt may have been written");
         }

@@ -13,6 +13,7 @@ use super::headers::{self, formatted};
 use crate::limits::STREAM_CHUNK_BYTES;
 use crate::problem::{Code, Problem};
 use crate::service::ReadProblem;
+use crate::service::groups::GroupProblem;
 use crate::service::read::Served;
 use crate::service::write::WriteProblem;
 
@@ -75,6 +76,12 @@ impl IntoResponse for Problem {
 }
 
 impl IntoResponse for WriteProblem {
+    fn into_response(self) -> Response {
+        problem_response(&self.problem, &self)
+    }
+}
+
+impl IntoResponse for GroupProblem {
     fn into_response(self) -> Response {
         problem_response(&self.problem, &self)
     }

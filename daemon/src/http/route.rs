@@ -107,6 +107,11 @@ pub(super) fn build(declared: impl IntoIterator<Item = Route>) -> OpenApiRouter 
             .schema_type(Type::Boolean)
             .description(Some(about));
         problem.properties.insert("final".into(), field.into());
+        let about = "Why a ticket or a change of a group was refused, such as `expired_ticket`.";
+        let field = ObjectBuilder::new()
+            .schema_type(Type::String)
+            .description(Some(about));
+        problem.properties.insert("reason".into(), field.into());
     }
     let mut router = OpenApiRouter::with_openapi(document);
     for route in declared {

@@ -6,13 +6,14 @@ use std::time::Duration;
 pub(crate) use hoarder::group::Right;
 use hoarder::group::{
     GroupError, Groups, Link, ShareOptions, SubscribeOptions, Subscriber, Subscription,
-    SubscriptionState,
+    SubscriptionState, TicketRefusal,
 };
 use hoarder::internal::{Subscribed, TicketReach};
 use kvdb::internal::find_lookup_failure;
 pub(crate) use kvdb::internal::sharing::Recipients;
 use kvdb::{DatabaseName, DialFailure, PeerId};
 use kvdb_client::api;
+use serde::Serialize;
 
 use super::auth::Caller;
 use super::backend::Service;
@@ -77,6 +78,55 @@ impl From<GroupError> for Problem {
     }
 }
 
+/// A failed change of a subscription or a group.
+#[derive(Serialize)]
+pub(crate) struct GroupProblem {
+    #[serde(flatten)]
+    pub(crate) problem: Box<Problem>,
+    /// Distinguishes the refusals that share a code, so that an application can word its own advice.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reason: Option<&'static str>,
+}
+
+impl From<Problem> for GroupProblem {
+    fn from(problem: Problem) -> Self {
+        Self {
+            problem: Box::new(problem),
+            reason: None,
+        }
+    }
+}
+
+impl From<GroupError> for GroupProblem {
+    fn from(error: GroupError) -> Self {
+        Self {
+            reason: reason(&error),
+            problem: Box::new(error.into()),
+        }
+    }
+}
+
+fn reason(error: &GroupError) -> Option<&'static str> {
+    Some(match error {
+        GroupError::Ticket => "malformed_ticket",
+        GroupError::OwnTicket => "own_ticket",
+        GroupError::Refused(TicketRefusal::Unknown) => "unknown_ticket",
+        GroupError::Refused(TicketRefusal::Expired) => "expired_ticket",
+        GroupError::Refused(TicketRefusal::Revoked) => "revoked_ticket",
+        GroupError::Refused(TicketRefusal::Full) => "group_full",
+        GroupError::OtherBearer(_) => "other_bearer",
+        GroupError::HasData(_) | GroupError::ReaderHasData(_) => "has_data",
+        GroupError::OtherGroup(_) => "other_group",
+        GroupError::ExtraWrites { .. } => "extra_writes",
+        GroupError::UnrelatedGroup(_) => "unrelated_group",
+        GroupError::Unsent { .. } => "unsent_writes",
+        GroupError::NotOwner { .. } => "not_owner",
+        GroupError::NotWriter(_) => "not_writer",
+        GroupError::Removed(_) => "removed",
+        _ => return None,
+    })
+}
+
 /// The groups of a standalone peer, or the reason why this kind of node has none.
 fn groups_of(service: &Service) -> Result<&Groups, Problem> {
     service.kvdb.groups().map_err(|error| {
@@ -98,11 +148,11 @@ fn no_subscriber(detail: String) -> Problem {
 }
 
 /// Runs a change to its end. It keeps its slot even if the client leaves, which bounds the changes that wait for their turn.
-async fn change<T: Send + 'static, F: Future<Output = Result<T, Problem>> + Send + 'static>(
+async fn change<T: Send + 'static, F: Future<Output = Result<T, GroupProblem>> + Send + 'static>(
     caller: &Caller,
     service: &Service,
     change: impl FnOnce(Groups) -> F,
-) -> Result<T, Problem> {
+) -> Result<T, GroupProblem> {
     let change = change(groups_of(service)?.clone());
     let slot = caller.slot(Resource::Waits).await?;
     let task = tokio::spawn(async move {
@@ -117,9 +167,9 @@ async fn change<T: Send + 'static, F: Future<Output = Result<T, Problem>> + Send
 pub(crate) async fn share(
     caller: &Caller,
     request: api::ShareRequest,
-) -> Result<api::Shared, Problem> {
+) -> Result<api::Shared, GroupProblem> {
     let service = caller.authorize(Scope::Admin)?;
-    let name = DatabaseName::parse(&request.database)?;
+    let name = DatabaseName::parse(&request.database).map_err(Problem::from)?;
     let mut options = ShareOptions::default();
     options.ttl = request.ttl_ms.map_or(options.ttl, Duration::from_millis);
     options.read_only = request.read_only;
@@ -135,7 +185,8 @@ pub(crate) async fn share(
     if options.peer.is_some() && request.ttl_ms.is_some() {
         return Err(Problem::bad_request(
             "a ticket for one node admits it at once, and does not expire; omit the TTL",
-        ));
+        )
+        .into());
     }
     let share = |groups: Groups| async move { Ok(groups.share(&name, options).await?) };
     let ticket = change(caller, service, share).await?;
@@ -169,11 +220,11 @@ pub(crate) async fn revoke(
     caller: &Caller,
     name: DatabaseName,
     request: api::RevokeTicketRequest,
-) -> Result<api::Subscription, Problem> {
+) -> Result<api::Subscription, GroupProblem> {
     let service = caller.authorize_in(Scope::Admin, &name, Target::Database)?;
     let revoke = |groups: Groups| async move {
         groups.revoke(&name, &request.ticket_or_id).await?;
-        describe(&groups, &name).await
+        Ok(describe(&groups, &name).await?)
     };
     change(caller, service, revoke).await
 }
@@ -182,7 +233,7 @@ pub(crate) async fn revoke(
 pub(crate) async fn subscribe(
     caller: &Caller,
     request: api::SubscribeRequest,
-) -> Result<api::Subscription, Problem> {
+) -> Result<api::Subscription, GroupProblem> {
     let service = caller.authorize(Scope::Admin)?;
     let mut options = SubscribeOptions::default();
     options.merge = request.merge;
@@ -236,7 +287,7 @@ pub(crate) async fn wait_sent(
     let sent = groups.wait_sent(name, recipients, timeout);
     match service.unless_stopping(sent).await? {
         Err(GroupError::NotWriter(_)) => Err(not_writer(format!(
-            "this node may only read {name}, so it moves any unsent writes to salvage/{name}-*.ndjson in its data directory; repeat them on a node that may write"
+            "this node may only read {name}, so it sends no writes, and moves any unsent ones to salvage/{name}-*.ndjson in its data directory; repeat those on a node that may write. To wait until this node has caught up, use `kvdb wait`, or `wait_synced` in a client"
         ))),
         Err(error) => Err(error.into()),
         Ok(0) => Ok(api::Waited {
@@ -261,11 +312,11 @@ pub(crate) async fn wait_sent(
 pub(crate) async fn pause(
     caller: &Caller,
     name: DatabaseName,
-) -> Result<api::Subscription, Problem> {
+) -> Result<api::Subscription, GroupProblem> {
     let service = caller.authorize_in(Scope::Admin, &name, Target::Database)?;
     let pause = |groups: Groups| async move {
         groups.pause(&name).await?;
-        describe(&groups, &name).await
+        Ok(describe(&groups, &name).await?)
     };
     change(caller, service, pause).await
 }
@@ -274,7 +325,7 @@ pub(crate) async fn unsubscribe(
     caller: &Caller,
     name: DatabaseName,
     force: bool,
-) -> Result<api::Unsubscribed, Problem> {
+) -> Result<api::Unsubscribed, GroupProblem> {
     let service = caller.authorize_in(Scope::Admin, &name, Target::Database)?;
     let mut done = api::Unsubscribed::default();
     done.database = name.to_string();
@@ -287,7 +338,7 @@ pub(crate) async fn restrict(
     name: DatabaseName,
     peer: String,
     right: Right,
-) -> Result<api::Subscription, Problem> {
+) -> Result<api::Subscription, GroupProblem> {
     let service = caller.authorize_in(Scope::Admin, &name, Target::Database)?;
     let restrict = |groups: Groups| async move {
         let subscribers = groups.status(&name).await?.subscribers;

@@ -12,7 +12,9 @@ use crate::http::response::Reply;
 use crate::http::route::{Route, route};
 use crate::limits::MAX_TICKET_BODY_BYTES;
 use crate::problem::{Code, Problem};
-use crate::service::groups::{self, Right};
+use crate::service::groups::{self, GroupProblem, Right};
+
+type GroupReply<T> = Result<Json<T>, GroupProblem>;
 
 const FORCE: Param = param(
     "force",
@@ -55,7 +57,7 @@ async fn secret_json<T: DeserializeOwned + Send + 'static>(
 /// Issues a ticket for a database.
 #[utoipa::path(post, path = "/v1/tickets", request_body = api::ShareRequest,
     responses((status = 200, body = api::Shared)))]
-async fn share(call: Call) -> Reply<api::Shared> {
+async fn share(call: Call) -> GroupReply<api::Shared> {
     let shape = r#"{"database": …, "read_only": …, "ttl_ms": …, "leave_peers": …, "peer_id": …, "new_group": …, "owned": …}"#;
     let request = call.json(shape).await?;
     groups::share(&call.caller, request).await.map(Json)
@@ -73,7 +75,7 @@ async fn list_tickets(call: Call) -> Reply<api::Tickets> {
 /// Revokes a ticket, for the whole group.
 #[utoipa::path(post, path = "/v1/databases/{db}/revoke-ticket", request_body = api::RevokeTicketRequest,
     responses((status = 200, body = api::Subscription)))]
-async fn revoke_ticket(call: Call) -> Reply<api::Subscription> {
+async fn revoke_ticket(call: Call) -> GroupReply<api::Subscription> {
     let name = call.database()?;
     let request = secret_json(&call, r#"{"ticket_or_id": text}"#).await?;
     groups::revoke(&call.caller, name, request).await.map(Json)
@@ -82,7 +84,7 @@ async fn revoke_ticket(call: Call) -> Reply<api::Subscription> {
 /// Subscribes to a database, without waiting for its data.
 #[utoipa::path(post, path = "/v1/subscriptions", request_body = api::SubscribeRequest,
     responses((status = 200, body = api::Subscription)))]
-async fn subscribe(call: Call) -> Reply<api::Subscription> {
+async fn subscribe(call: Call) -> GroupReply<api::Subscription> {
     let shape =
         r#"{"ticket_or_name": text, "merge": true or false, "leave_group": …, "set_aside": …}"#;
     let request = secret_json(&call, shape).await?;
@@ -102,7 +104,7 @@ async fn list_subscribers(call: Call) -> Reply<api::Subscription> {
 /// Stops replicating a database, and keeps the copy.
 #[utoipa::path(post, path = "/v1/databases/{db}/pause",
     responses((status = 200, body = api::Subscription)))]
-async fn pause(call: Call) -> Reply<api::Subscription> {
+async fn pause(call: Call) -> GroupReply<api::Subscription> {
     let name = call.database()?;
     groups::pause(&call.caller, name).await.map(Json)
 }
@@ -110,7 +112,7 @@ async fn pause(call: Call) -> Reply<api::Subscription> {
 /// Removes this node's copy of a database.
 #[utoipa::path(post, path = "/v1/databases/{db}/unsubscribe",
     responses((status = 200, body = api::Unsubscribed)))]
-async fn unsubscribe(call: Call) -> Reply<api::Unsubscribed> {
+async fn unsubscribe(call: Call) -> GroupReply<api::Unsubscribed> {
     let name = call.database()?;
     let force = call.params.flag(FORCE);
     groups::unsubscribe(&call.caller, name, force)
@@ -121,18 +123,18 @@ async fn unsubscribe(call: Call) -> Reply<api::Unsubscribed> {
 /// Removes a subscriber, for the whole group.
 #[utoipa::path(delete, path = "/v1/databases/{db}/subscribers/{peer}",
     responses((status = 200, body = api::Subscription)))]
-async fn remove_subscriber(call: Call) -> Reply<api::Subscription> {
+async fn remove_subscriber(call: Call) -> GroupReply<api::Subscription> {
     restrict(&call, Right::Removed).await
 }
 
 /// Makes a subscriber read-only, for the whole group.
 #[utoipa::path(post, path = "/v1/databases/{db}/subscribers/{peer}/read-only",
     responses((status = 200, body = api::Subscription)))]
-async fn make_read_only(call: Call) -> Reply<api::Subscription> {
+async fn make_read_only(call: Call) -> GroupReply<api::Subscription> {
     restrict(&call, Right::Read).await
 }
 
-async fn restrict(call: &Call, right: Right) -> Reply<api::Subscription> {
+async fn restrict(call: &Call, right: Right) -> GroupReply<api::Subscription> {
     let name = call.database()?;
     let peer = call.path("{peer}")?.unwrap_or_default().into_owned();
     groups::restrict(&call.caller, name, peer, right)
