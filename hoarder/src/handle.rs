@@ -125,8 +125,12 @@ pub enum CallError {
     NoTrash(#[from] trash::NoTrash),
     #[error(transparent)]
     File(#[from] FileError),
-    #[error("the undo of a prefix needs the time since which its keys were lost")]
+    #[error(
+        "the undo of a prefix needs the time since which its keys were lost, or the change that removed them"
+    )]
     UndoNeedsTime,
+    #[error("an undo takes a time or a change, not both")]
+    UndoHasTimeAndChange,
 }
 
 impl From<FleetError> for CallError {

@@ -96,6 +96,8 @@ pub use hoarder_proto::internal::files::{
 #[doc(inline)]
 pub use kvdb::ExcludedWrite;
 #[doc(inline)]
+pub use kvdb::internal::trash::ChangeId;
+#[doc(inline)]
 pub use kvdb::{
     Batch, Dot, Entry, Expiry, Key, KeyBuilder, ListItem, ListOptions, NetworkKey, Op, OpOutcome,
     Order, Prefix, RequestId, WatchCursor, Written,

@@ -59,7 +59,9 @@ pub mod internal {
     /// The values that a node has lost.
     pub mod trash {
         pub use crate::store::trash::{TrashPosition, TrashUsage, UndoValues};
-        pub use kvdb_proto::internal::trash::{LossKind, MAX_AGE_MS, TrashedValue, UndoChoice};
+        pub use kvdb_proto::internal::trash::{
+            ChangeId, LossKind, MAX_AGE_MS, TrashedValue, UndoChoice,
+        };
     }
 
     /// Databases that standalone peers share by tickets.

@@ -64,11 +64,13 @@ impl From<Duration> for Since {
 }
 
 /// Which values an undo puts back, and how.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct UndoOptions {
-    /// Takes each key's first loss since this time, instead of its last loss. The undo of a prefix requires it.
+    /// Takes each key's first loss since this time, instead of its last loss. The undo of a prefix requires this or `change`.
     pub since: Option<Since>,
+    /// Takes the values with this [`change`](crate::api::LostValue::change), and puts them back in one batch.
+    pub change: Option<String>,
     /// Also replaces the value that a key has now.
     pub overwrite: bool,
     /// The durability of the puts; by default the node's.
@@ -102,6 +104,7 @@ impl UndoRequests {
             deadline: options.deadline,
             ..WriteOptions::default()
         };
+        let url = url.optional("change", &options.change);
         let url = url.optional("overwrite", options.overwrite.then_some(true));
         Self {
             first: url.query(&write.confirmation_query()).to_string(),
@@ -169,8 +172,8 @@ impl Database {
             .try_fold(Undone::default(), |all, page| Ok(all.and(page?)))
     }
 
-    /// Puts back the first value that each key below a prefix has lost since [`UndoOptions::since`]. It deletes no key. It is not
-    /// atomic, so repeat it with the same absolute time after a failure.
+    /// Puts back the first value that each key below a prefix has lost since [`UndoOptions::since`]. Or it puts back what
+    /// [`UndoOptions::change`] removed there. It deletes no key. After a failure, repeat it with the same absolute time or change.
     pub fn undo_prefix(
         &self,
         prefix: &Prefix,

@@ -48,7 +48,7 @@ pub(super) fn trash(args: &TrashArgs) -> Result<(), Failure> {
         database: &database,
         args,
         names: Names::of_authors(&args.client),
-        table: Table::new(["KEY", "LOSS", ">SIZE", "LOST", "BY"]),
+        table: Table::new(["KEY", "LOSS", ">SIZE", "LOST", "BY", "CHANGE"]),
         count: 0,
     };
     if prefix != Prefix::root() {
@@ -89,7 +89,7 @@ struct Listing<'a> {
     database: &'a Database,
     args: &'a TrashArgs,
     names: Names,
-    table: Table<5>,
+    table: Table<6>,
     count: u64,
 }
 
@@ -121,12 +121,13 @@ impl Listing<'_> {
         }
         if !is_terminal() {
             return print(format!(
-                "{}\t{}\t{}\t{}\t{}",
+                "{}\t{}\t{}\t{}\t{}\t{}",
                 escape_field(lost.key.as_bytes()),
                 lost.loss,
                 lost.length,
                 exact_date(lost.lost_ms),
-                or(lost.remover.as_ref(), "-")
+                or(lost.remover.as_ref(), "-"),
+                lost.change
             ));
         }
         let remover = lost.remover_name.clone();
@@ -136,6 +137,7 @@ impl Listing<'_> {
             &Size(lost.length.into()),
             &date(Some(lost.lost_ms)),
             &remover.unwrap_or_else(|| self.names.author(lost.remover.as_deref())),
+            &lost.change,
         ])
     }
 }

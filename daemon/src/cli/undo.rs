@@ -1,6 +1,7 @@
 //! The `undo` command.
 
 use clap::Args;
+use hoarder::ChangeId;
 use kvdb_client::api::{SkippedKey, Undone};
 use kvdb_client::{Database, Since, TrashOptions, UndoOptions};
 use serde::Serialize;
@@ -20,6 +21,7 @@ Examples:
   kvdb undo /notes/todo --overwrite
   kvdb undo -r /notes --since 10m
   kvdb undo -r /notes --since 2025-06-01T09:30:00+02:00
+  kvdb undo -r /notes --change ID
 
 Takes the values from this node's trash; see `kvdb trash`. A file counts as one value. It deletes no key.
 Exits with 1 if the trash has no such value, or a key was skipped.";
@@ -29,11 +31,14 @@ pub(super) struct UndoArgs {
     /// The key, or with -r the prefix
     key: String,
     /// Restore all keys below the prefix; /a covers /a/b, but not /a
-    #[arg(short, long, requires = "since")]
+    #[arg(short, long, requires = "losses")]
     recursive: bool,
     /// Take each key's first loss since this time, instead of its last: a duration such as 10m, or an RFC 3339 time
-    #[arg(long, value_name = "TIME", value_parser = since)]
+    #[arg(long, value_name = "TIME", value_parser = since, group = "losses")]
     since: Option<Since>,
+    /// Take the values that one batch removed, and put them back in one batch; `kvdb trash` shows the id
+    #[arg(long, value_name = "ID", group = "losses")]
+    change: Option<ChangeId>,
     /// Also replace the value that a key has now
     #[arg(long)]
     overwrite: bool,
@@ -96,6 +101,7 @@ pub(super) fn undo(args: &UndoArgs) -> Result<(), Failure> {
     let write = args.write.options(None);
     let mut options = UndoOptions::default();
     options.since = args.since;
+    options.change = args.change.map(|change| change.to_string());
     options.overwrite = args.overwrite;
     options.durability = write.durability;
     options.deadline = write.deadline;
@@ -158,6 +164,9 @@ fn path(args: &UndoArgs) -> Result<String, Failure> {
 
 fn interrupted(failure: Failure, args: &UndoArgs) -> Failure {
     match failure.exit {
+        Exit::Unknown if args.change.is_some() => {
+            failure.and("; some keys may be restored; repeat the command")
+        }
         Exit::Unknown if args.recursive => failure.and(
             "; some keys may be restored; repeat the command with a --since that reaches as far back",
         ),
@@ -204,7 +213,11 @@ fn nothing_found(args: &UndoArgs, database: &Database, path: &str) -> String {
             .is_ok_and(|page| !page.entries.is_empty())
     };
     let cause = if has_entries(!args.recursive) {
-        "it has only losses from before --since; see `kvdb trash`".to_owned()
+        let others = match args.change {
+            Some(_) => "it has only losses of other changes, and each node has its own ids",
+            None => "it has only losses from before --since",
+        };
+        format!("{others}; see `kvdb trash`")
     } else if !has_entries(args.recursive) {
         meant_database(&args.client, path).unwrap_or_else(|| {
             "it keeps no value with an expiry, and may lack others after a purge, a catch-up or a shortage of space; try another peer".to_owned()
@@ -212,7 +225,7 @@ fn nothing_found(args: &UndoArgs, database: &Database, path: &str) -> String {
     } else if args.recursive {
         "a prefix covers only the keys below it; for that key, omit -r".to_owned()
     } else {
-        "for the keys below it, use `kvdb undo -r` with --since".to_owned()
+        "for the keys below it, use `kvdb undo -r` with --since or --change".to_owned()
     };
     format!(
         "this node's trash has nothing to undo {} {path} in {}: {cause}",

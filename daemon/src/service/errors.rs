@@ -78,9 +78,9 @@ impl Service {
             CallError::Holders(error) => error.into(),
             CallError::File(error) => error.into(),
             CallError::NoTrash(cause) => cause.into(),
-            CallError::UndoNeedsTime => {
-                Problem::bad_request(format!("{error}; specify since_ms= or within_ms="))
-            }
+            CallError::UndoNeedsTime | CallError::UndoHasTimeAndChange => Problem::bad_request(
+                format!("{error}; specify one of since_ms=, within_ms= and change="),
+            ),
             CallError::Fleet(failure, cause) => with_cause(in_database(name, failure.error), cause),
             CallError::FleetDelete(failure) => super::purge::fleet_problem(name, failure),
         }

@@ -81,6 +81,7 @@ fn describe(lost: &LostValue, with_value: bool) -> api::LostValue {
     let lost_at = lost.lost_at.duration_since(UNIX_EPOCH).unwrap_or_default();
     let mut record = api::LostValue::default();
     (record.encoding, record.value) = value.map(Encoding::encode).unzip();
+    record.change = lost.change.to_string();
     record.dot = lost.dot.to_string();
     record.key = lost.key.to_string();
     record.length = lost.len;
@@ -108,8 +109,12 @@ pub(crate) fn parse_position(text: &str) -> Result<TrashPosition, Problem> {
     parse_cursor(text).map(|(dot, key)| TrashPosition { key, dot })
 }
 
-/// Continues an undo from `next` of its previous page, which also has the time that its first page has fixed.
+/// Continues an undo from `next` of its previous page. That is a key, after the time that the first page has fixed, if there is one.
 pub(crate) fn resume(undo: &mut Undo, cursor: &str) -> Result<(), Problem> {
+    if undo.change.is_some() {
+        undo.after = Some(Key::parse(cursor)?);
+        return Ok(());
+    }
     let (since, key) = parse_cursor(cursor)?;
     undo.since = Some(WallTime(since));
     undo.after = Some(key);
@@ -139,10 +144,12 @@ pub(crate) async fn undo(write: &Write<'_>, undo: &Undo) -> Result<api::UndoPage
     // Measuring the database may have taken long.
     caller.check_valid()?;
     let results = write.each(service, admitted).await;
-    for (key, result) in page.keys.into_iter().zip(results) {
+    for (keys, result) in page.keys.into_iter().zip(results) {
         match result.map_err(|failed| *failed.problem) {
-            Ok(_) => page.undone.record(key, true),
-            Err(problem) if problem.code == Code::ConditionFailed => page.undone.record(key, false),
+            Ok(_) => page.undone.record(keys, true),
+            Err(problem) if problem.code == Code::ConditionFailed => {
+                page.undone.record(keys, false);
+            }
             Err(problem) if failure.is_none() || problem.outcome != Outcome::NotWritten => {
                 failure = Some(problem);
             }
@@ -167,8 +174,8 @@ pub(crate) async fn undo(write: &Write<'_>, undo: &Undo) -> Result<api::UndoPage
         None => {}
     }
     let mut response = api::UndoPage::default();
-    let position = undo.since.zip(page.next);
-    response.next = position.map(|(since, key)| format!("{}{key}", since.0));
+    let since = undo.since.map_or_default(|time| time.0.to_string());
+    response.next = page.next.map(|key| format!("{since}{key}"));
     response.undone = report(page.undone);
     Ok(response)
 }

@@ -147,7 +147,9 @@ impl From<CallError> for Error {
             CallError::Read(error) => ReadFailure::from(error).into(),
             CallError::FleetDelete(error) => error.into(),
             CallError::Holders(error) => Invalid.because(error),
-            CallError::NoTrash(_) | CallError::UndoNeedsTime => Invalid.because(error),
+            CallError::NoTrash(_) | CallError::UndoNeedsTime | CallError::UndoHasTimeAndChange => {
+                Invalid.because(error)
+            }
             CallError::File(error) => error.into(),
             CallError::Drop(error) => Failed.because(error),
             CallError::Fleet(failure, diagnosis) => Self {

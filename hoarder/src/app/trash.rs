@@ -56,8 +56,9 @@ impl Database {
             .await
     }
 
-    /// Puts back the first value that each key below a prefix has lost since [a time](UndoOptions::since()). It deletes no key. It is
-    /// not atomic, so repeat it with the same absolute time after a failure.
+    /// Puts back the first value that each key below a prefix has lost since [a time](UndoOptions::since()). Or it puts back
+    /// what [one batch](UndoOptions::change()) removed there. It deletes no key. After a failure, repeat it with the same absolute time
+    /// or change.
     pub async fn undo_prefix(&self, prefix: &str, options: UndoOptions) -> Result<Undone, Error> {
         self.run_undo(Undo::new(Prefix::parse(prefix)?.into(), options))
             .await
@@ -85,11 +86,11 @@ impl Database {
         undone.include(page.undone);
         let results = handle.write_each(page.puts, self.writes).await;
         let mut failure: Option<Error> = None;
-        for (key, result) in page.keys.into_iter().zip(results) {
+        for (keys, result) in page.keys.into_iter().zip(results) {
             match result.map_err(Error::from) {
-                Ok(_) => undone.record(key, true),
+                Ok(_) => undone.record(keys, true),
                 Err(error) if error.kind() == ErrorKind::ConditionFailed => {
-                    undone.record(key, false);
+                    undone.record(keys, false);
                 }
                 Err(error) if failure.is_none() || error.kind() == ErrorKind::MaybeWritten => {
                     failure = Some(error);

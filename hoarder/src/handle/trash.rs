@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use hoarder_proto::internal::files::FileKey;
-use kvdb::internal::trash::{LossKind, TrashPosition, TrashedValue};
+use kvdb::internal::trash::{ChangeId, LossKind, TrashPosition, TrashedValue};
 use kvdb::{Database, Dot, Key, PeerId, Prefix, Selection};
 use kvdb_proto::identity::peer_of;
 
@@ -77,11 +77,14 @@ pub struct LostValue {
     pub lost_at: SystemTime,
     /// The node that removed it. A node that has caught up by a snapshot does not know that.
     pub remover: Option<PeerId>,
+    /// The batch that removed it, for [`UndoOptions::change`](crate::UndoOptions::change()).
+    pub change: ChangeId,
 }
 
 impl From<TrashedValue> for LostValue {
     fn from(lost: TrashedValue) -> Self {
         Self {
+            change: lost.change(),
             key: lost.key,
             dot: lost.dot,
             value: lost.value,

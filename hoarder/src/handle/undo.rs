@@ -2,6 +2,7 @@
 //!
 //! **The rule.** An undo puts a value back if its key is absent, or with `overwrite` if the key still has the winner that the undo has
 //! read. It skips every other key, and deletes none. The front end sends the puts through its ordinary write path.
+//! In the undo of one change, the puts of a page are one batch, so that no reader sees a part of what that change removed.
 //!
 //! A file counts as one value. It ends its page, and the front end restores it by the rules of files.
 
@@ -9,7 +10,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crdt::WallTime;
 use hoarder_proto::internal::files::{FileKey, LostFile, Restored};
-use kvdb::internal::trash::{TrashedValue, UndoChoice, UndoValues};
+use kvdb::internal::trash::{ChangeId, TrashedValue, UndoChoice, UndoValues};
 use kvdb::{Batch, Database, Key, Op, ReadError, Selection};
 
 use super::trash::{MAX_TRASH_PAGE, lost_heads};
@@ -53,8 +54,10 @@ impl Since {
 #[non_exhaustive]
 #[must_use]
 pub struct UndoOptions {
-    /// Takes each key's first loss since this time, instead of its last loss. The undo of a prefix requires it.
+    /// Takes each key's first loss since this time, instead of its last loss. The undo of a prefix requires this or `change`.
     pub since: Option<Since>,
+    /// Takes the values that one batch removed, and puts them back in one batch.
+    pub change: Option<ChangeId>,
     /// Also replaces the value that a key has now.
     pub overwrite: bool,
 }
@@ -63,6 +66,12 @@ impl UndoOptions {
     /// Sets [`Self::since`](field@Self::since), from a `SystemTime` or a `Duration`.
     pub fn since(mut self, since: impl Into<Since>) -> Self {
         self.since = Some(since.into());
+        self
+    }
+
+    /// Sets [`Self::change`](field@Self::change).
+    pub fn change(mut self, change: ChangeId) -> Self {
+        self.change = Some(change);
         self
     }
 
@@ -132,13 +141,15 @@ impl Undone {
         self.incomplete |= page.incomplete;
     }
 
-    /// Counts a put that succeeded, or whose condition failed.
+    /// Counts the keys of a batch that succeeded, or whose condition failed.
     #[doc(hidden, alias = "internal")]
-    pub fn record(&mut self, key: Key, is_written: bool) {
-        if is_written {
-            self.restored += 1;
-        } else {
-            self.skip(key, SkipReason::Changed);
+    pub fn record(&mut self, keys: Vec<Key>, is_written: bool) {
+        for key in keys {
+            if is_written {
+                self.restored += 1;
+            } else {
+                self.skip(key, SkipReason::Changed);
+            }
         }
     }
 
@@ -172,6 +183,8 @@ pub struct Undo {
     /// Fixed at the start, so that all pages use the same time.
     pub since: Option<WallTime>,
     /// See [`UndoOptions`].
+    pub change: Option<ChangeId>,
+    /// See [`UndoOptions`].
     pub overwrite: bool,
     /// [`UndoPage::next`] of the previous page.
     pub after: Option<Key>,
@@ -183,8 +196,19 @@ impl Undo {
         Self {
             selection,
             since: options.since.map(Since::resolve),
+            change: options.change,
             overwrite: options.overwrite,
             after: None,
+        }
+    }
+
+    fn choice(&self) -> Result<UndoChoice, CallError> {
+        match (self.since, self.change, &self.selection) {
+            (Some(_), Some(_), _) => Err(CallError::UndoHasTimeAndChange),
+            (Some(since), None, _) => Ok(UndoChoice::FirstSince(since)),
+            (None, Some(change), _) => Ok(UndoChoice::Change(change)),
+            (None, None, Selection::Key(_)) => Ok(UndoChoice::Last),
+            (None, None, Selection::Prefix(_)) => Err(CallError::UndoNeedsTime),
         }
     }
 }
@@ -192,9 +216,9 @@ impl Undo {
 /// One page of an undo, before its writes.
 #[derive(Debug, Default)]
 pub struct UndoPage {
-    /// The keys to write.
-    pub keys: Vec<Key>,
-    /// The conditional put of each of those keys.
+    /// The keys of each batch in `puts`.
+    pub keys: Vec<Vec<Key>>,
+    /// Batches of conditional puts.
     pub puts: Vec<Batch>,
     /// The file to restore after those puts.
     pub file: Option<LostFile>,
@@ -206,7 +230,7 @@ pub struct UndoPage {
 
 impl UndoPage {
     /// Reads the current value of each key, and so blocks.
-    fn plan(copy: &Database, values: UndoValues, overwrite: bool) -> Result<Self, ReadError> {
+    fn plan(copy: &Database, values: UndoValues, undo: &Undo) -> Result<Self, ReadError> {
         let mut page = Self::default();
         page.undone.other_values = values.with_other_values;
         for TrashedValue { key, value, .. } in values.chosen {
@@ -221,7 +245,7 @@ impl UndoPage {
                     page.undone.unchanged += 1;
                     continue;
                 }
-                Some(winner) if overwrite => Op::put(key.clone(), value)
+                Some(winner) if undo.overwrite => Op::put(key.clone(), value)
                     .if_match(winner.dot)
                     .seen([winner.dot]),
                 Some(_) => {
@@ -229,24 +253,44 @@ impl UndoPage {
                     continue;
                 }
             };
-            page.keys.push(key);
-            page.puts.push(put.into());
+            if undo.change.is_some()
+                && let Some(keys) = page.keys.last_mut()
+                && let Some(batch) = page.puts.pop()
+            {
+                keys.push(key);
+                page.puts.push(batch.op(put));
+            } else {
+                page.keys.push(vec![key]);
+                page.puts.push(put.into());
+            }
         }
         Ok(page)
     }
 }
 
+/// The file that ends a page.
+struct PageFile {
+    file: FileKey,
+    /// The key by which the undo has reached it.
+    part: Key,
+}
+
 /// Ends a page before the first key that belongs to a file, and returns that file. The undo of one key also covers the file at that key.
 /// If it names a chunk, it restores that chunk alone, which repairs a file after a stray write.
-fn split_off_file(selection: &Selection, values: &mut UndoValues) -> Option<FileKey> {
+fn split_off_file(selection: &Selection, values: &mut UndoValues) -> Option<PageFile> {
+    let found = |file, part: &Key| PageFile {
+        file,
+        part: part.clone(),
+    };
     let (end, file) = match selection {
         Selection::Key(key) => match FileKey::of_head(key) {
-            Some(file) => (0, file),
-            None => return FileKey::new(key.clone()).ok(),
+            Some(file) => (0, found(file, key)),
+            None => return Some(found(FileKey::new(key.clone()).ok()?, key)),
         },
         Selection::Prefix(_) => {
             let mut chosen = values.chosen.iter().enumerate();
-            chosen.find_map(|(at, lost)| Some((at, FileKey::of_part(&lost.key)?)))?
+            chosen
+                .find_map(|(at, lost)| Some((at, found(FileKey::of_part(&lost.key)?, &lost.key))))?
         }
     };
     values.chosen.truncate(end);
@@ -259,7 +303,7 @@ impl Handle<'_> {
     /// Plans the next page of an undo. It takes the partitions in turn, and [`Undo::after`] shows which one it has reached.
     ///
     /// # Errors
-    /// The node has no trash, a prefix has no time, or a read fails.
+    /// The node has no trash, a prefix has neither a time nor a change, or a read fails.
     pub async fn undo_page(
         &self,
         undo: &Undo,
@@ -267,11 +311,8 @@ impl Handle<'_> {
     ) -> Result<UndoPage, CallError> {
         self.all.check_trash()?;
         let is_prefix = matches!(undo.selection, Selection::Prefix(_));
-        if is_prefix && undo.since.is_none() {
-            return Err(CallError::UndoNeedsTime);
-        }
+        let choice = undo.choice()?;
         let barrier = self.barrier(&options, false)?;
-        let choice = undo.since.map_or(UndoChoice::Last, UndoChoice::FirstSince);
         let parts = self.parts()?;
         let mut after = undo.after.clone();
         let mut is_incomplete = false;
@@ -287,14 +328,15 @@ impl Handle<'_> {
             if values.chosen.is_empty() && file.is_none() {
                 continue;
             }
-            let overwrite = undo.overwrite;
+            let options = undo.clone();
             let reader = copy.clone();
-            let plan = move || UndoPage::plan(&reader, values, overwrite);
+            let plan = move || UndoPage::plan(&reader, values, &options);
             let planned = kvdb::task::spawn_blocking(plan).await;
             let mut page = planned.map_err(|_| ReadError::Closed)??;
-            if let Some(file) = file {
+            if let Some(PageFile { file, part }) = file {
                 page.next = Some(file.end());
                 let heads = lost_heads(&copy, &file).await?;
+                let choice = LostFile::choice_for(&part, &heads, choice);
                 page.file = Some(LostFile::choose(file, heads, choice));
             }
             if let Some(head) = page.file.as_ref().and_then(|lost| lost.heads.first()) {

@@ -260,7 +260,7 @@ async fn trash(db: &Db, request: Request<'_>) -> Result {
         let page = call!(db, trash(&options))?;
         entries.extend(page.entries.iter().map(|lost| {
             let value = lost.bytes().unwrap().map(|bytes| BASE64.encode(bytes));
-            json!({"key": lost.key, "value": value, "loss": lost.loss, "remover_name": lost.remover_name})
+            json!({"key": lost.key, "value": value, "loss": lost.loss, "change": lost.change, "remover_name": lost.remover_name})
         }));
         options.after = page.next;
         if options.after.is_none() {
@@ -275,6 +275,7 @@ async fn undo(db: &Db, request: Request<'_>) -> Result {
         .map(|time| Since::Time(UNIX_EPOCH + time));
     let mut options = UndoOptions::default();
     options.since = time.or(request.time("within_ms").map(Since::Ago));
+    options.change = request.get("change");
     options.overwrite = request.flag("overwrite");
     if request.text("op") == "undo" {
         return Ok(json!(call!(db, undo(&request.key()?, &options))?));
@@ -730,7 +731,7 @@ fn describe(error: &ClientError) -> Value {
     json!({
         "kind": kind, "code": error.code(), "outcome": error.outcome, "retry": error.retry,
         "request": error.request(), "message": error.to_string(), "condition": condition,
-        "final": error.is_final(),
+        "final": error.is_final(), "reason": error.reason(),
     })
 }
 

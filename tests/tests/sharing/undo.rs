@@ -166,6 +166,79 @@ fn key_written_after_the_delete_is_skipped_and_named_unless_overwritten() {
 }
 
 #[test]
+fn peer_that_was_off_undoes_one_batch_and_keeps_the_edits_around_it() {
+    let [a, mut b] = pair();
+    for line in ["put /n/1 one", "put /n/2 two", "put /n/3 three"] {
+        run(&a, &format!("{line} --require 2 --deadline 1m"));
+    }
+    b.stop();
+    run(&a, "put /n/1 edited");
+    let deletes = ["/n/1", "/n/2"].map(|key| Op::Delete(key.parse().unwrap()));
+    notes(&a).batch(&deletes, &WriteOptions::default()).unwrap();
+    run(&a, "rm /n/3");
+    start(&mut b);
+    wait_values(&b, &Values::new());
+
+    let mut changes: Vec<_> = lost(&b, "/n").into_iter().map(|it| it.change).collect();
+    changes.sort();
+    let [_, batch, same, _] = &changes[..] else {
+        panic!("{changes:?}");
+    };
+    assert_eq!(batch, same);
+    let undo = format!("undo -r /n --change {batch}");
+    assert_eq!(run(&b, &undo), "restored=2 unchanged=0 skipped=0");
+    let expected = [("/n/1", "edited"), ("/n/2", "two")];
+    let expected = expected.map(|(key, value)| (key.into(), value.into()));
+    wait_values(&a, &expected.into());
+    let etag = |key| {
+        let response = a.get(&format!("{NOTES}/keys{key}")).unwrap();
+        response.header("etag").unwrap().to_owned()
+    };
+    assert_eq!(etag("/n/1"), etag("/n/2"), "the puts are one batch");
+    assert_eq!(run(&b, &undo), "restored=0 unchanged=2 skipped=0");
+
+    assert!(fails(&b, &undo[..undo.len() - 1], 2).contains("whole `change`"));
+    fails(&b, &format!("{undo} --since 1h"), 2);
+    let unknown = "undo -r /n --change 000000000001-000000000001";
+    assert!(fails(&b, unknown, 1).contains("other changes"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn library_undoes_a_change_of_several_pages_or_of_a_file() {
+    let kvdb = Kvdb::temporary().trash(true).open().await.unwrap();
+    let db = kvdb.database("notes").await.unwrap();
+    let undo_last_change = async || {
+        let entries: Vec<_> = db.trash("/n").await.unwrap().try_collect().await.unwrap();
+        let last = entries.iter().map(|entry| entry.change).max().unwrap();
+        let options = UndoOptions::default().change(last);
+        let both = db.undo_prefix("/n", options.since(Duration::ZERO)).await;
+        assert_eq!(both.unwrap_err().kind(), ErrorKind::Invalid);
+        db.undo_prefix("/n", options).await.unwrap().restored
+    };
+    let keys: Vec<_> = (0..1_500).map(|number| format!("/n/{number}")).collect();
+    let puts = keys.iter().map(|key| db.set(key, "v"));
+    futures::future::try_join_all(puts).await.unwrap();
+    let deletes = keys
+        .iter()
+        .map(|key| hoarder::Op::delete(key.parse().unwrap()));
+    db.batch(deletes.fold(hoarder::Batch::new(), hoarder::Batch::op))
+        .await
+        .unwrap();
+    assert_eq!(undo_last_change().await, 1_500);
+
+    // The last change of a file's removal has only chunks.
+    let content = noise(1, 1_200_000);
+    db.put_file_from("/n/photo", &content[..]).await.unwrap();
+    db.delete_file("/n/photo").await.unwrap();
+    assert_eq!(undo_last_change().await, 1);
+    let restored = tempfile::tempdir().unwrap();
+    let path = restored.path().join("photo");
+    db.get_file("/n/photo", &path).await.unwrap();
+    assert!(std::fs::read(path).unwrap() == content);
+    kvdb.close().await.unwrap();
+}
+
+#[test]
 fn losses_of_a_key_are_listed_oldest_first() {
     let [a, b] = pair();
     for (node, value) in [(&a, 1), (&b, 2), (&a, 3), (&b, 4)] {

@@ -9,6 +9,8 @@ use crate::encoding::{Encoding, EncodingError};
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct LostValue {
+    /// Identifies, on this node, the batch that removed the value; an undo takes it. A later change has a greater text.
+    pub change: String,
     /// The dot of the write that stored the value.
     pub dot: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]

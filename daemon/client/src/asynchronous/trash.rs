@@ -23,7 +23,7 @@ impl AsyncDatabase {
 
     /// Puts back the last value that a key has lost: see [`crate::Database::undo`].
     pub async fn undo(&self, key: &Key, options: &UndoOptions) -> Result<Undone, ClientError> {
-        self.run_undo("key", key.as_str(), *options).await
+        self.run_undo("key", key.as_str(), options.clone()).await
     }
 
     /// Puts back the values that the keys below a prefix have lost: see [`crate::Database::undo_prefix`].
@@ -32,7 +32,8 @@ impl AsyncDatabase {
         prefix: &Prefix,
         options: &UndoOptions,
     ) -> Result<Undone, ClientError> {
-        self.run_undo("prefix", prefix.as_str(), *options).await
+        self.run_undo("prefix", prefix.as_str(), options.clone())
+            .await
     }
 
     /// Erases this database's values from the server's trash. Other nodes keep theirs.

@@ -37,6 +37,11 @@ const WITHIN: Param = param(
     Number(0, u64::MAX),
     "As `since_ms`, this long before the node's time",
 );
+const CHANGE: Param = param(
+    "change",
+    Text,
+    "Take the values with this `change` in the trash, and put them back in one batch",
+);
 const OVERWRITE: Param = param("overwrite", Flag, "Also replace current values");
 
 pub(super) fn all() -> Vec<Route> {
@@ -44,7 +49,7 @@ pub(super) fn all() -> Vec<Route> {
         route("trash", Admin, routes!(list_trash)).with(&[KEY, PREFIX, AFTER, LIMIT, KEYS_ONLY]),
         route("empty_trash", Admin, routes!(empty_trash)),
         route("undo", Admin, routes!(undo))
-            .with(&[KEY, PREFIX, SINCE, WITHIN, OVERWRITE, AFTER])
+            .with(&[KEY, PREFIX, SINCE, WITHIN, CHANGE, OVERWRITE, AFTER])
             .with(CONFIRMATION),
     ]
 }
@@ -99,6 +104,10 @@ async fn undo(call: Call) -> Reply<api::UndoPage> {
         (Some(time), None) => Some(Since::Time(UNIX_EPOCH + time)),
         (None, age) => age.map(Since::Ago),
     };
+    if let Some(text) = params.text(CHANGE) {
+        let malformed = |cause| Problem::bad_request(format!("change={text:?}: {cause}"));
+        options.change = Some(text.parse().map_err(malformed)?);
+    }
     let mut undo = Undo::new(selection(&call)?, options);
     if let Some(cursor) = params.text(AFTER) {
         service::resume(&mut undo, cursor)?;

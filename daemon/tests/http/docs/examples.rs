@@ -28,6 +28,7 @@ for name in migrate.sh make server; do program $name ran; done
 const REPLACEMENTS: &[(&str, &str)] = &[
     ("=INVITATION", "=$(kvdb invite)"),
     ("TICKET", "$(cat ticket)"),
+    ("--change ID", "--change $(kvdb trash /notes | cut -f 6)"),
     ("subscribe -", "subscribe - < ticket"),
     ("NEW_PEER", "$(cat id)"),
     ("OLD_PEER", "$(cat id)"),

@@ -37,6 +37,20 @@ pub struct LostFile {
 }
 
 impl LostFile {
+    /// The choice among a file's lost heads, for an undo that has chosen one of its parts. A version loses its chunks in later changes
+    /// than its head, and each of those changes stands for the loss of that head.
+    pub fn choice_for(part: &Key, heads: &[TrashedValue], choice: UndoChoice) -> UndoChoice {
+        let UndoChoice::Change(change) = choice else {
+            return choice;
+        };
+        let upload = |key| Part::parse(key).map(|part| part.id);
+        let own = heads
+            .iter()
+            .filter(|head| upload(&head.key) == upload(part));
+        let earlier = own.map(TrashedValue::change).filter(|it| *it <= change);
+        UndoChoice::Change(earlier.max().unwrap_or(change))
+    }
+
     /// Chooses among a file's lost heads as among a key's lost values.
     pub fn choose(file: FileKey, mut heads: Vec<TrashedValue>, choice: UndoChoice) -> Self {
         let mut best = None;

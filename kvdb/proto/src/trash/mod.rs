@@ -5,6 +5,7 @@
 //!
 //! `docs/design/trash.md` has the reasons. The store and the simulator keep the entries; this module has the rules.
 
+mod change;
 mod limits;
 mod losses;
 mod records;
@@ -19,6 +20,7 @@ use bytes::Bytes;
 use crdt::internal::Flaw;
 use crdt::{Dot, Key, Stamp, VersionVector, WallTime};
 
+pub use change::ChangeId;
 pub use limits::{DISK_SHARE, MAX_AGE_MS, MAX_OVERWRITTEN_BYTES, Queue, QueueTotals, TrashTotals};
 pub use losses::{LossTime, lost_by_commit, lost_by_join, skips_blocks};
 pub use records::{

@@ -63,6 +63,21 @@ fn undo_takes_the_winner_of_the_last_loss_or_of_the_first_since_a_time() {
     assert_eq!(chosen(UndoChoice::FirstSince(WallTime(1_000))), Some(10));
     assert_eq!(chosen(UndoChoice::FirstSince(WallTime(1_001))), Some(21));
     assert_eq!(chosen(UndoChoice::FirstSince(WallTime(3_001))), None);
+    assert_eq!(chosen(UndoChoice::Change(all[2].change())), Some(21));
+}
+
+#[test]
+fn change_ids_sort_as_text_and_parse_only_whole() {
+    let ids = [9, 10, 16, 4_096].map(|revision| lost(revision, 1, Queue::LongLived, 1).change());
+    let texts = ids.map(|id| id.to_string());
+    assert!(ids.is_sorted() && texts.is_sorted());
+    assert_eq!(texts[0], "000000002328-000000000009");
+    for (id, text) in ids.iter().zip(&texts) {
+        assert_eq!(text.parse(), Ok(*id));
+        for end in 0..text.len() {
+            assert!(text[..end].parse::<ChangeId>().is_err());
+        }
+    }
 }
 
 #[test]

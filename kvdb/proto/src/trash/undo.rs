@@ -4,15 +4,17 @@ use std::cmp::Reverse;
 
 use crdt::WallTime;
 
-use super::TrashedValue;
+use super::{ChangeId, TrashedValue};
 
-/// Of siblings that were lost together, either choice takes the winner.
+/// Of siblings that were lost together, each choice takes the winner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UndoChoice {
     /// The value that was lost last.
     Last,
     /// The first value that was lost at or after this time.
     FirstSince(WallTime),
+    /// The value that this change removed.
+    Change(ChangeId),
 }
 
 impl UndoChoice {
@@ -27,6 +29,9 @@ impl UndoChoice {
                 let rank = |lost: &TrashedValue| (Reverse(lost.revision), lost.stamp, lost.dot);
                 candidate.lost_at >= since && Some(rank(candidate)) > best.map(rank)
             }
+            Self::Change(change) => {
+                candidate.change() == change && Self::Last.prefers(candidate, best)
+            }
         }
     }
 
@@ -35,6 +40,7 @@ impl UndoChoice {
         match self {
             Self::Last => chosen.iter().any(|lost| lost.lost_at <= gap),
             Self::FirstSince(since) => since <= gap,
+            Self::Change(change) => change.lost_at <= gap,
         }
     }
 }
