@@ -58,6 +58,8 @@ type Client struct {
 	cleanupSlots chan struct{}
 	// lanes holds the slots of each lane.
 	lanes sync.Map
+	// isDerived means that the connections belong to the client that this one was derived from.
+	isDerived bool
 	// life ends when the client is closed.
 	life  context.Context
 	close context.CancelCauseFunc
@@ -69,6 +71,10 @@ var (
 	tokenPattern    = regexp.MustCompile(`^[!-~]*$`)
 )
 
+func invalidDatabase(name string) *Error {
+	return invalid("the database name %q must be 1 to 128 of A-Z a-z 0-9 . _ -, without a leading dot", name)
+}
+
 // New checks the configuration and returns a client. Connections open on first use.
 func New(config Config) (*Client, error) {
 	if config.Database == "" {
@@ -78,7 +84,7 @@ func New(config Config) (*Client, error) {
 	case len(config.Servers) == 0:
 		return nil, invalid("no server given; pass a URL such as http://127.0.0.1:7070")
 	case !databasePattern.MatchString(config.Database):
-		return nil, invalid("the database name %q must be 1 to 128 of A-Z a-z 0-9 . _ -, without a leading dot", config.Database)
+		return nil, invalidDatabase(config.Database)
 	case !tokenPattern.MatchString(config.Token):
 		return nil, invalid("the token must be printable ASCII without spaces or line breaks")
 	// Attempts that begin further apart are not certain to take effect only once.
@@ -137,16 +143,51 @@ func New(config Config) (*Client, error) {
 		if _, err := strconv.ParseUint("0"+parsed.Port(), 10, 16); err != nil {
 			return nil, invalid("the port of the server %q is out of range", text)
 		}
-		c.servers = append(c.servers, &server{url: text, client: c, waiting: map[*waiter]struct{}{}})
+		c.addServer(text)
 	}
 	c.life, c.close = context.WithCancelCause(context.Background())
 	return c, nil
 }
 
+func (c *Client) addServer(url string) {
+	c.servers = append(c.servers, &server{url: url, client: c, waiting: map[*waiter]struct{}{}})
+}
+
+// Database returns a client of another database, with this client's servers, options and connections. It sends no request,
+// so call [Client.CreateDatabase] on the result if the database may be missing.
+//
+// Closing this client also closes the new one, but closing the new one leaves this client open. As with a context, close
+// the new one when you no longer need it, to release its memory.
+func (c *Client) Database(name string) (*Client, error) {
+	if !databasePattern.MatchString(name) {
+		return nil, invalidDatabase(name)
+	}
+	derived := &Client{
+		database:     name,
+		base:         "/v1/databases/" + name + "/",
+		token:        c.token,
+		retryFor:     c.retryFor,
+		probeTimeout: c.probeTimeout,
+		maxDelay:     c.maxDelay,
+		http:         c.http,
+		cleanupSlots: c.cleanupSlots,
+		isDerived:    true,
+	}
+	for _, server := range c.servers {
+		derived.addServer(server.url)
+	}
+	derived.current.Store(c.current.Load())
+	derived.fleet.Store(c.fleet.Load())
+	derived.life, derived.close = context.WithCancelCause(c.life)
+	return derived, nil
+}
+
 // Close ends all calls, watches and renewals. The keys of unreleased leases remain until they expire.
 func (c *Client) Close() {
 	c.close(ErrClosed)
-	c.http.CloseIdleConnections()
+	if !c.isDerived {
+		c.http.CloseIdleConnections()
+	}
 }
 
 // bind returns a context that also ends when the client is closed.

@@ -163,7 +163,7 @@ const obstacleGrace = 2 * time.Second
 // Subscribe subscribes to a ticket's database, and waits to catch up. With an empty ticket, it resumes the client's database
 // after [Client.Pause] or [Client.Unsubscribe]. It takes [Merge], [LeaveGroup] and [SetAside].
 //
-// The client keeps using its own database, so create it with the name of the ticket's. If the context ends during the wait,
+// The client keeps using its own database, so pass the result's to [Client.Database]. If the context ends during the wait,
 // or at an obstacle, the error has the code "not_caught_up", and the download continues. If the server already has the ticket's
 // database and reaches no subscriber, the call returns with CaughtUp false.
 func (c *Client) Subscribe(ctx context.Context, ticket string, options ...Option) (Subscription, error) {

@@ -1964,6 +1964,38 @@ def test_closing_a_registration_deletes_only_its_own_value(user: User) -> None:
 
 
 @pytest.mark.parametrize("user", ["python", "asyncio", "go", "javascript"], indirect=True)
+def test_derived_client_uses_another_database_and_closes_with_the_original(user: User, cluster: Cluster) -> None:
+    node = cluster.standalone(ADMIN_TOKEN)
+    node.json("PUT", "/v1/databases/other")
+    original = user.connect([node.url], token=ADMIN_TOKEN)
+    first = original("database", database="other")
+    second = original("database", database="other")
+    first("put", "/key", b"other")
+    assert node.request("GET", "/v1/databases/other/keys/key").content == b"other"
+    assert original("get", "/key") is None
+    assert_refused(original("database", database="absent").fails("get", "/key"), "database_not_found")
+    # A handle of the Rust client has no `close`, and lives until it is dropped.
+    if user.is_rust:
+        return
+    assert "database name" in original.fails("database", database="../other").message
+
+    nested = second("database", database="default")
+    first_watch, second_watch, nested_watch = (db("watch", "/", start="now") for db in (first, second, nested))
+    local = second("local_map", "/")
+    first("close")
+    assert first_watch("next") is None
+    assert "closed" in first.fails("get", "/key").message
+    original("put", "/original", b"")
+    second("put", "/second", b"")
+    assert [second_watch("next")["key"], nested_watch("next")["key"]] == ["/second", "/original"]
+
+    original("close")
+    assert [second_watch("next"), nested_watch("next")] == [None, None]
+    assert "closed" in local.fails("snapshot").message
+    for db in second, nested, original("database", database="other"):
+        assert "closed" in db.fails("get", "/key").message
+
+
 def test_closing_a_client_ends_everything_but_leaves_its_keys(user: User) -> None:
     db = user.connect()
     watch, local = db("watch", user.key("none"), start="now"), db("local_map", user.prefix)

@@ -84,6 +84,19 @@ def test_close_gives_a_waiting_write_its_outcome_and_request_id(node: Node) -> N
     assert (error.request, error.retry) == ("ab" * 16, False)
 
 
+def test_derived_clients_share_the_thread_and_the_connections(node: Node) -> None:
+    def resources() -> tuple[int, int]:
+        return threading.active_count(), len(os.listdir("/proc/self/fd"))
+
+    with kvdb.Client(node.url) as db:
+        db.put("/key", "")
+        threads, descriptors = resources()
+        derived = [db.database("default") for _ in range(20)]
+        assert all(client.get("/key") for client in derived)
+        # A slow call adds a connection for its probe.
+        assert resources() <= (threads, descriptors + 1)
+
+
 def test_database_is_created_with_its_partitioning(node: Node) -> None:
     with kvdb.Client(node.url, database="events") as db, kvdb.Client(node.url, database="plain") as plain:
         with pytest.raises(kvdb.Error, match="give both"):

@@ -130,10 +130,13 @@ def test_peers_that_start_together_share_one_node(launch: Launch, tmp_path: Path
     assert urls == [urls[0]] * 3
 
 
-def test_death_of_the_peer_fails_calls_watches_and_maps(launch: Launch, tmp_path: Path) -> None:
+@pytest.mark.parametrize("client", ["original", "derived"])
+def test_death_of_the_peer_fails_calls_watches_and_maps(launch: Launch, tmp_path: Path, client: str) -> None:
     applications = [launch(), launch()]
     for application in applications:
         application.start(tmp_path / "data")
+        if client == "derived":
+            assert application('db = db.database("notes"); await db.createDatabase()') is None
         application("""
             const map = await db.localMap();
             globalThis.failure = new Promise((resolve) => map.subscribe(() => {}, resolve));

@@ -195,6 +195,20 @@ def test_death_of_the_node_closes_every_client(directory: Path, caplog: pytest.L
                 assert value(third, "/key") == b"kept"
 
 
+def test_derived_client_reports_the_death_of_the_node(directory: Path) -> None:
+    with start(directory) as peer:
+        with peer.database("notes") as closed_early:
+            closed_early.create_database()
+        db = peer.database("notes")
+        local = db.local_map()
+        watch = db.watch(start="now")
+        (pid,) = node_pids(directory)
+        os.kill(pid, signal.SIGKILL)
+        for call in watch.__next__, local.snapshot, lambda: db.get("/key"):
+            with pytest.raises(kvdb.Error, match="was killed by signal 9"):
+                call()
+
+
 def test_interrupted_close_leaves_the_node_to_its_other_user(directory: Path, launch: Launcher) -> None:
     first = launch()
     (pid,) = node_pids(directory)

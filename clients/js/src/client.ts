@@ -47,8 +47,21 @@ export function connect(
 export class Client {
   readonly #transport: Transport;
 
-  constructor(servers: string | readonly string[], options: ConnectOptions = {}) {
-    this.#transport = new Transport(servers, options);
+  constructor(servers: string | readonly string[], options?: ConnectOptions);
+  /** @internal */
+  constructor(transport: Transport);
+  constructor(servers: string | readonly string[] | Transport, options: ConnectOptions = {}) {
+    this.#transport = servers instanceof Transport ? servers : new Transport(servers, options);
+  }
+
+  /**
+   * Returns a client of another database, with this client's servers and options. It sends no request, so call
+   * `createDatabase` on the result if the database may be missing.
+   *
+   * Closing this client also closes the new one, but closing the new one leaves this client open.
+   */
+  database(name: string): Client {
+    return new Client(this.#transport.derive(name));
   }
 
   /** Ends all calls, watches and maps. */

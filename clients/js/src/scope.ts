@@ -28,17 +28,24 @@ export class Scope extends AbortController {
 export class Scopes {
   readonly #open = new Set<Scope>();
   #closed: string | undefined;
+  #failure: string | undefined;
+
+  /** Each operation also belongs to the parent, so closing that ends them too. */
+  constructor(private readonly parent?: Scopes) {}
+
   /** Why the client has closed, unless its program closed it. */
-  failure: string | undefined;
+  get failure(): string | undefined {
+    return this.#closed === undefined ? this.parent?.failure : this.#failure;
+  }
 
   get isClosed(): boolean {
-    return this.#closed !== undefined;
+    return this.#closed !== undefined || (this.parent?.isClosed ?? false);
   }
 
   open(signal?: AbortSignal): Scope {
     signal?.throwIfAborted();
     if (this.#closed !== undefined) throw new KvdbError(this.#closed);
-    const scope = new Scope();
+    const scope = this.parent?.open() ?? new Scope();
     this.#open.add(scope);
     scope.defer(() => this.#open.delete(scope));
     scope.defer(onAbort(signal, () => scope.abort(signal?.reason)));
@@ -55,8 +62,8 @@ export class Scopes {
   }
 
   close(failure?: string): void {
-    if (this.#closed !== undefined) return;
-    this.failure = failure;
+    if (this.isClosed) return;
+    this.#failure = failure;
     this.#closed = failure ?? "the client is closed";
     for (const scope of this.#open) scope.abort(new KvdbError(this.#closed));
   }

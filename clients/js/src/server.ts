@@ -3,7 +3,7 @@
 import { type Bytes, decodeText, MAX_BODY_BYTES } from "./encoding.js";
 import { KvdbError, messageOf, Misconfigured } from "./errors.js";
 import { Liveness } from "./liveness.js";
-import type { Scope } from "./scope.js";
+import type { Scope, Scopes } from "./scope.js";
 
 export type Fetch = (url: string, init: RequestInit) => Promise<Response>;
 export type Body = Bytes | Blob | ReadableStream<Uint8Array>;
@@ -50,13 +50,13 @@ export class Server {
   /** How many more responses must have the process id before a write names it. */
   #awaited = 0;
 
-  constructor(url: string, fetch: Fetch, probeTimeoutMs: number, onFrozen: (server: Server) => void) {
+  constructor(url: string, fetch: Fetch, probeTimeoutMs: number, scopes: Scopes, onFrozen: (server: Server) => void) {
     this.url = checkedUrl(url);
     // A browser's `fetch` refuses to run as a method of another object.
     this.#fetch = (target, init) => fetch(target, init);
     this.liveness = new Liveness(
       probeTimeoutMs,
-      (signal) => this.#probe({ signal }),
+      (signal) => scopes.run(signal, (scope) => this.#probe({ signal: scope.signal })),
       () => onFrozen(this),
     );
   }

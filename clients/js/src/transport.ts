@@ -48,23 +48,26 @@ export function checkedDatabase(name: unknown = "default"): string {
 export class Transport {
   readonly database: string;
   readonly servers: Server[];
-  readonly scopes = new Scopes();
+  readonly scopes: Scopes;
   current: Server;
+  readonly #options: ConnectOptions;
   readonly #headers: Record<string, string> = {};
   readonly #retryForMs: number;
   readonly #maxDelayMs: number | undefined;
   readonly #lanes = new Map<string, Semaphore>();
   #nextSearch = -Infinity;
 
-  constructor(servers: string | readonly string[], options: ConnectOptions) {
+  constructor(servers: string | readonly string[], options: ConnectOptions, parent?: Scopes) {
     checkOptions(options, ["database", "token", "retryForMs", "probeTimeoutMs", "maxDelayMs", "fetch"]);
+    this.#options = { ...options };
+    this.scopes = new Scopes(parent);
     const { token, retryForMs = 10_000, maxDelayMs } = options;
     const urls = typeof servers === "string" ? servers.split(",") : checkedList(servers, "the servers");
     // With one server, a false alarm leaves nowhere to go. A page's probe can also queue for a connection.
     const defaultTimeoutMs = urls.length > 1 ? 1000 : IS_PAGE ? Infinity : 6000;
     const timeoutMs = checkedMs("probeTimeoutMs", options.probeTimeoutMs ?? defaultTimeoutMs, 1);
     const failOver = (server: Server) => this.failOver(server);
-    this.servers = urls.map((url) => new Server(url.trim(), options.fetch ?? fetch, timeoutMs, failOver));
+    this.servers = urls.map((url) => new Server(url.trim(), options.fetch ?? fetch, timeoutMs, this.scopes, failOver));
     if (!this.servers[0]) throw new TypeError("no server given; pass a URL such as http://127.0.0.1:7070");
     this.current = this.servers[0];
     this.database = checkedDatabase(options.database);
@@ -74,6 +77,16 @@ export class Transport {
     if (urls.length > 1) this.#headers["kvdb-fleet"] = "any";
     this.#retryForMs = checkedMs("retryForMs", retryForMs, 0);
     this.#maxDelayMs = maxDelayMs === undefined ? undefined : checkedMs("maxDelayMs", maxDelayMs, 1, 2 ** 40);
+  }
+
+  /** A transport for another database, which closes with this one. */
+  derive(database: string): Transport {
+    if (typeof database !== "string") throw new TypeError("the database name must be a string");
+    const urls = this.servers.map((server) => server.url);
+    const child = new Transport(urls, { ...this.#options, database }, this.scopes);
+    child.current = child.servers[this.servers.indexOf(this.current)] ?? child.current;
+    Object.assign(child.#headers, this.#headers);
+    return child;
   }
 
   close(failure?: string): void {

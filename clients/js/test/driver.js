@@ -96,6 +96,8 @@ async function execute(on, { op, key, value, ...options }) {
       for (const object of objects.splice(0)) if (object instanceof Client) await object.close();
       for (const agent of agents.splice(0)) await agent.destroy();
       return null;
+    case "database":
+      return keep(on.database(options.database));
     case "get":
       return entry(await on.get(key, options));
     case "siblings":

@@ -11,7 +11,8 @@ A request has an `op`, and `on` names the object to call. A result with a `handl
 | --- | --- | --- |
 | | connect: servers database token retry_ms probe_timeout_ms max_delay_ms ca cert cert_key | {handle}; the TLS settings offer h2 if they can |
 | | reset | Closes all clients |
-| client | get, siblings: key READ | ENTRY or null; [ENTRY] |
+| client | database: database | {handle} of a client of that database |
+| | get, siblings: key READ | ENTRY or null; [ENTRY] |
 | | list: key after reverse READ | [ENTRY] |
 | | scan: as list, and start limit keys_only delimiter regex paged | [[key or prefix, size, value as text]] |
 | | head: key READ; get_many: keys READ | [dot, size, expires_ms] or null; [{value, dot} or null] |

@@ -15,6 +15,8 @@ async_map = loop.run_until_complete(async_db.local_map("/config"))
 
 with (
     kvdb.Client(sys.argv[1]) as db,
+    db.database("default") as derived,
+    derived.local_map("/config") as derived_config,
     db.local_map("/config") as config,
     db.watch("/config", start="now") as watch,
     db.lock("/lock", ttl=3600) as lease,
@@ -25,7 +27,8 @@ with (
     if child == 0:
         assert (lease.held, service.registered, dict(config)) == (False, False, {})
         db.put("/config/child", "")
-        wait_until(lambda: "/config/child" in config)
+        wait_until(lambda: "/config/child" in config and "/config/child" in derived_config)
+        assert derived.get("/config/child")
         for call in [watch.__next__, lease.release, async_map.snapshot]:
             with pytest.raises(kvdb.Error, match="forked"):
                 call()

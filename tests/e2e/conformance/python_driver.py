@@ -137,6 +137,8 @@ async def execute(op: str, on: Any, given: dict[str, Any]) -> Any:
     match op:
         case "connect":
             return keep(connect(**given))
+        case "database":
+            return keep(on.database(given["database"]))
         case "reset":
             for client in objects:
                 if isinstance(client, kvdb.Client | kvdb.AsyncClient):

@@ -63,6 +63,16 @@ class AsyncClient(Keys, Files, Backlogs, Salvage, Trash):
         max_delay = None if max_delay is None else seconds("max_delay", max_delay, 0, MAX_TTL)
         super().__init__(Transport(servers, database, token, tls, retry_for, probe_timeout, max_delay))
 
+    def database(self, name: str) -> AsyncClient:
+        """Returns a client of another database, with this client's servers, options, connections and event loop.
+
+        It sends no request, so call `create_database` on the result if the database may be missing. Closing this client
+        also closes the new one, but closing the new one leaves this client open.
+        """
+        derived = AsyncClient.__new__(AsyncClient)
+        derived._transport = self._transport.derive(name)
+        return derived
+
     async def watch(
         self, prefix: str = "/", *, start: str = "list", exact: bool = False, siblings: bool = False
     ) -> AsyncWatch:

@@ -340,6 +340,10 @@ class Client(Blocking[AsyncClient]):
     undo_prefix = blocking(AsyncClient.undo_prefix)
     empty_trash = blocking(AsyncClient.empty_trash)
 
+    def database(self, name: str) -> Client:
+        """Returns a client of another database, which closes with this one; see `AsyncClient.database`."""
+        return DerivedClient(self, name)
+
     def files(self, prefix: str = "/", **options: Unpack[ReadOptions]) -> Iterator[FileInfo]:
         """Yields the files at or below a prefix; see `AsyncClient.files`."""
         after = None
@@ -474,3 +478,17 @@ class Client(Blocking[AsyncClient]):
         finally:
             if not self._runner.forked:
                 self._runner.close()
+
+
+class DerivedClient(Client):
+    """The result of `Client.database`. It borrows the thread of the original client."""
+
+    def __init__(self, parent: Client, name: str) -> None:
+        def derive() -> tuple[Runner, AsyncClient]:
+            return parent._runner, parent._inner.database(name)
+
+        Blocking.__init__(self, *derive(), derive)
+
+    def close(self) -> None:
+        """Ends this client's calls, watches and renewals. The client that it was derived from stays open."""
+        Blocking.close(self)

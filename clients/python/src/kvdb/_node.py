@@ -87,7 +87,7 @@ class NodeClient(Client):
         self._node_database = database
 
     def _close_after_death(self, ending: str) -> None:
-        self._inner._transport.failure = f"{ending}; start the node again"
+        self._inner._transport.shared.failure = f"{ending}; start the node again"
         super().close()
 
     def _dag(self) -> Dag:

@@ -77,12 +77,18 @@ class Server:
         self._base = quote(parsed.path.rstrip("/"), safe="/%:@!$&'()*+,;=")
         self._probe_timeout, self._spawn, self._fail_over = probe_timeout, spawn, fail_over
         self._idle: list[Connection] = []
+        self._owns_idle = True
         self._waits: set[Wait] = set()
         # When the first wait began that was cancelled since the last probe. Without it, callers with short timeouts
         # would never leave a frozen server.
         self._abandoned = math.inf
         self._monitor: asyncio.Task[None] | None = None
         self._closed = False
+
+    def use_connections_of(self, owner: Server) -> None:
+        """Shares the idle connections of another client of this server, which closes them."""
+        self._idle = owner._idle
+        self._owns_idle = False
 
     async def send(self, method: str, target: str, headers: Headers, body: bytes | None, limit: float) -> Response:
         """Nothing was sent if this fails. The caller must close the response.
@@ -126,7 +132,7 @@ class Server:
         self._closed = True
         for wait in self._waits:
             wait.abort()
-        while self._idle:
+        while self._owns_idle and self._idle:
             self._idle.pop().close()
 
     @asynccontextmanager

@@ -1,6 +1,7 @@
 """Requests, with failover and retries."""
 
 import asyncio
+import functools
 import math
 import os
 import random
@@ -106,6 +107,16 @@ class Call:
         return replace(self, headers={**self.headers, "kvdb-retry-age-ms": age})
 
 
+@dataclass
+class Shared:
+    """The state that a transport has in common with those that are derived from it."""
+
+    pid: int | None = None
+    """The process that has used the connections."""
+    failure: str | None = None
+    """Why the original client was closed, if the program did not ask for that."""
+
+
 class Transport:
     """The connections to one database through several servers, and the background tasks that use them."""
 
@@ -153,21 +164,50 @@ class Transport:
         self.cleanup_slots = asyncio.Semaphore(MAX_CLEANUP_RETRIES)
         self._calls = 0
         self._closed = False
-        self.failure: str | None = None
-        """Why the client was closed, if the program did not ask for that."""
-        self._pid: int | None = None
+        self.shared = Shared()
+        self._parent: Transport | None = None
+        self._children: weakref.WeakSet[Transport] = weakref.WeakSet()
+        self._for_database = functools.partial(
+            Transport, urls, token=token, tls=tls, retry_for=retry_for, probe_timeout=probe_timeout, max_delay=max_delay
+        )
+
+    def derive(self, database: str) -> Transport:
+        """A transport for another database, which uses this one's connections and closes with it."""
+        child = self._for_database(database)
+        child.shared = self.shared
+        child._parent = self
+        child._current = self._current
+        child._headers = self._headers.copy()
+        for server, owner in zip(child.servers, self.servers, strict=True):
+            server.use_connections_of(owner)
+        self._children.add(child)
+        return child
+
+    def _with_descendants(self) -> list[Transport]:
+        return [self, *(descendant for child in self._children for descendant in child._with_descendants())]
+
+    def _all_tasks(self) -> list[asyncio.Task[None]]:
+        return [task for transport in self._with_descendants() for task in transport._tasks]
+
+    @property
+    def _is_closed(self) -> bool:
+        return self._closed or (self._parent is not None and self._parent._is_closed)
+
+    @property
+    def failure(self) -> str | None:
+        return self.shared.failure
 
     @property
     def forked(self) -> bool:
         """Whether the connections and tasks belong to an ancestor of this process."""
-        return self._pid not in (None, os.getpid())
+        return self.shared.pid not in (None, os.getpid())
 
     def check_process(self) -> None:
         if self.forked:
             raise Error(FORKED)
 
     def check_open(self) -> None:
-        if self._closed:
+        if self._is_closed:
             raise Error(self.closed_message)
 
     @property
@@ -179,7 +219,7 @@ class Transport:
         task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
-        if self._closed:
+        if self._is_closed:
             task.cancel()
         return task
 
@@ -192,18 +232,20 @@ class Transport:
         if self.forked:
             return
         self._closed = True
-        for server in self.servers:
-            server.close()
-        await self.stop(*self._tasks)
+        transports = self._with_descendants()
+        for transport in transports:
+            for server in transport.servers:
+                server.close()
+        await self.stop(*self._all_tasks())
         # Each call ends by itself, so that its error has the right outcome and request id.
         while True:
-            await asyncio.sleep(0.01 if self._calls else 0)
-            if not self._calls:
+            await asyncio.sleep(0.01 if any(transport._calls for transport in transports) else 0)
+            if not any(transport._calls for transport in transports):
                 return
 
     async def close_when_idle(self) -> None:
-        while self._tasks:
-            await asyncio.wait(self._tasks)
+        while tasks := self._all_tasks():
+            await asyncio.wait(tasks)
         await self.close()
 
     @property
@@ -337,7 +379,7 @@ class Transport:
         That time starts again after each attempt that has raised `progress` to a new high.
         """
         self.check_process()
-        self._pid = os.getpid()
+        self.shared.pid = os.getpid()
         give_up, pauses, tried = monotonic() + self._retry_for, backoff(0.02, 1), 0
         usable = set(self.servers)
         furthest = progress()
@@ -460,7 +502,7 @@ class Transport:
                     raise
         except OSError as error:
             cause = "it stopped responding" if isinstance(error, TimeoutError) else str(error) or type(error).__name__
-            if self._closed:
+            if self._is_closed:
                 raise Error(self.closed_message, None, "maybe_written" if sent else "not_written") from None
             if timeout.expired():
                 raise call.deadline.expired(server.url, "maybe_written" if sent else "not_written") from None

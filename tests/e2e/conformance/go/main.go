@@ -308,6 +308,8 @@ func (r request) onClient(db *kvdb.Client) (any, error) {
 		ctx = limited
 	}
 	switch r.Op {
+	case "database":
+		return keep(db.Database(r.Database))
 	case "get":
 		found, err := db.Get(ctx, r.Key, r.options()...)
 		if errors.Is(err, kvdb.ErrNotFound) {
