@@ -15,7 +15,7 @@ const maxUnappliedEvents = 32768
 var errOutpaced = errors.New("the keys change faster than the map can follow")
 
 // LocalMap holds the values below a prefix, by their full keys. A batch appears in it at once, unless the server is older than
-// 0.8.0. During an outage it keeps its last contents.
+// 0.8.0. It leaves out the keys that store files. During an outage it keeps its last contents.
 // Once it is closed or has failed for good, reads return an error. Callers must not modify the values.
 type LocalMap struct {
 	client *Client
@@ -163,6 +163,9 @@ func (m *LocalMap) follow(prefix string) error {
 }
 
 func (m *LocalMap) apply(batch *pending) {
+	if !batch.isListing && len(batch.changes) == 0 {
+		return
+	}
 	m.mutex.Lock()
 	defer m.mutex.Unlock()
 	if m.values == nil {

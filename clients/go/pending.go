@@ -3,11 +3,21 @@ package kvdb
 import (
 	"context"
 	"errors"
+	"regexp"
+	"strings"
 	"time"
 )
 
 // The event that a miss waits for may never come, as when an older sibling wins again.
 const refetchDelay = time.Second
+
+var filePartPattern = regexp.MustCompile(`^[0-9a-f]{32}(/[0-9]{8}-[0-9a-f]{32})?$`)
+
+// isFilePart reports whether the key is a file's head or chunk, as docs/design/formats.md defines them.
+func isFilePart(key string) bool {
+	file, part, _ := strings.Cut(key, "/kvdb-file-")
+	return file != "" && filePartPattern.MatchString(part)
+}
 
 // miss is a fetch that was ahead of the watch. Until the watch catches up, further fetches would miss too.
 type miss struct {
@@ -26,7 +36,7 @@ type pending struct {
 	changes map[string][]byte
 	// large has the entries whose values were too large for their events, and have yet to be fetched.
 	large map[string]Entry
-	// events counts the events, without those of a listing.
+	// events counts the events, without those of a listing or of files.
 	events     int
 	isCounting bool
 	isAtEnd    bool
@@ -42,6 +52,9 @@ func (p *pending) add(event Event) {
 	p.isAtEnd = event.BatchEnd
 	if event.Kind == EventListed {
 		p.isCounting = true
+		return
+	}
+	if isFilePart(event.Key) {
 		return
 	}
 	if p.isCounting {

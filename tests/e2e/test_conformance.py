@@ -1491,6 +1491,18 @@ def test_local_map_follows_changes_and_expiry(user: User) -> None:
     assert user.is_rust or "closed" in local.fails("snapshot").message
 
 
+def test_local_map_leaves_out_files(user: User, tmp_path: Path) -> None:
+    db = user.connect()
+    source = tmp_path / "source"
+    source.write_bytes(bytes(CHUNK_BYTES + 1))
+    db("put_file", user.key("listed"), path=str(source))
+    local = db("local_map", user.prefix)
+    db("put_file", user.key("watched"), path=str(source))
+    db("put", user.key("watched"), b"caption")
+    wait_until(lambda: user.key("watched") in values(local("snapshot")))
+    assert list(values(local("snapshot"))) == [user.key("watched")]
+
+
 def test_watch_and_map_start_over_when_their_history_is_gone(users: list[User], fleet: Fleet) -> None:
     def create(name: str) -> None:
         fleet.admin.json("PUT", path)

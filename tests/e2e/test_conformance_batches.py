@@ -27,6 +27,8 @@ WIDE_KEYS = 300
 # A watch omits a value over 64 KiB.
 LARGE_BYTES = 100_000
 MAX_UNAPPLIED_EVENTS = 32_768
+VERSION = f"kvdb-file-{'0a' * 16}"
+CHUNK = f"00000000-{'1b' * 16}"
 
 Values = dict[str, bytes]
 
@@ -316,6 +318,33 @@ def test_map_lists_again_if_no_batch_ends(driver: Driver, script: Script) -> Non
         script.put("/pending", 2, f"c{number}", batch_end=False)
     wait_until(lambda: len(script.starts) == 2)
     assert (script.starts, snapshot(local)) == (["list", "list"], {"/a": b"1"})
+
+
+def test_key_of_a_file_ends_a_batch_but_is_neither_fetched_nor_counted(driver: Driver, script: Script) -> None:
+    chunk = f"/photo/{VERSION}/{CHUNK}"
+    script.stored[chunk] = (2, b"chunk")
+    local = script.map_in(driver)
+    script.put("/b", 2, "c2", batch_end=False)
+    for number in range(MAX_UNAPPLIED_EVENTS + 2):
+        script.put(chunk, 2, f"c{number}", is_large=True, batch_end=False)
+    script.put(f"/photo/{VERSION}", 2, "end", batch_end=True)
+    wait_until(lambda: len(script.starts) > 1 or "/b" in snapshot(local))
+    assert (script.starts, script.gets, snapshot(local)) == (["list"], [], {"/a": b"1", "/b": b"2"})
+
+
+def test_map_keeps_a_key_that_only_resembles_that_of_a_file(driver: Driver, script: Script) -> None:
+    kept = [
+        f"/{VERSION}",
+        f"/photo/{VERSION}0",
+        f"/photo/{VERSION}/note",
+        f"/photo/{VERSION}/{CHUNK}/note",
+        f"/photo/{VERSION}/{CHUNK.upper()}",
+        f"/photo/kvdb-file-notes/{VERSION}",
+        f"/photo-{VERSION}",
+    ]
+    for key in *kept, f"/photo/{VERSION}":
+        script.put(key, 1)
+    assert snapshot(script.map_in(driver)).keys() == {"/a", *kept}
 
 
 def test_map_publishes_while_a_large_value_keeps_changing(driver: Driver, script: Script) -> None:

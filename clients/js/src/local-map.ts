@@ -15,6 +15,7 @@ const MAX_UNAPPLIED_EVENTS = 32_768;
 const RELIST_PAUSE_MS = 1000;
 /** The event that a miss waits for may never come, as when an older sibling wins again. */
 const REFETCH_MS = 1000;
+const FILE_PART = /^\/kvdb-file-[0-9a-f]{32}(\/\d{8}-[0-9a-f]{32})?$/;
 
 export interface LocalMapOptions extends Cancellable {
   /** Also update an entry's `siblings` when a losing value arrives or goes. */
@@ -32,6 +33,12 @@ interface Miss {
   found: Entry | null;
   /** The watch has passed the fetch once it reports a value of the key with a later time. */
   time: Date;
+}
+
+/** Whether the key is a file's head or chunk, as docs/design/formats.md defines them. */
+function isFilePart(key: string): boolean {
+  const start = key.indexOf("/kvdb-file-");
+  return start > 0 && FILE_PART.test(key.slice(start));
 }
 
 /** The events that readers do not see yet. */
@@ -118,7 +125,7 @@ function report(error: unknown): void {
 
 /**
  * The entries below a prefix, by their full keys. It applies each batch at once, and keeps its contents during an outage.
- * Once it is closed or has failed for good, reads throw.
+ * It leaves out the keys that store files. Once it is closed or has failed for good, reads throw.
  */
 export class LocalMap {
   readonly #transport: Transport;
@@ -213,7 +220,7 @@ export class LocalMap {
       } else if (event?.kind === "listed") {
         phase = "listed";
         unapplied = 0;
-      } else if (event && "key" in event) {
+      } else if (event && "key" in event && !isFilePart(event.key)) {
         pending.add(event.key, event.kind === "put" ? event.entry : null);
         unapplied++;
       }
@@ -230,6 +237,7 @@ export class LocalMap {
   }
 
   #apply(pending: Pending, isListing: boolean): void {
+    if (!isListing && !pending.changes.size) return;
     if (isListing) this.#entries.clear();
     for (const [key, entry] of pending.changes) {
       if (entry) this.#entries.set(key, entry);

@@ -1,6 +1,7 @@
 """A local map, which a watch keeps current one whole batch at a time."""
 
 import asyncio
+import re
 import threading
 import time
 from collections.abc import ItemsView, Iterator, Mapping, ValuesView
@@ -19,6 +20,13 @@ from ._watch import AsyncWatch, log
 MAX_UNAPPLIED_EVENTS = 32_768
 # The event that a miss waits for may never come, as when an older sibling wins again.
 REFETCH_SECONDS = 1
+FILE_PART = re.compile("[0-9a-f]{32}(/[0-9]{8}-[0-9a-f]{32})?")
+
+
+def is_file_part(key: str) -> bool:
+    """Whether the key is a file's head or chunk, as docs/design/formats.md defines them."""
+    file, _, part = key.partition("/kvdb-file-")
+    return file != "" and FILE_PART.fullmatch(part) is not None
 
 
 class Contents:
@@ -74,7 +82,7 @@ class Pending:
         self.changes: dict[str, bytes | None] = {}
         """None is a delete."""
         self.events = 0
-        """Their number, without those of a listing."""
+        """Their number, without those of a listing or of files."""
         self._is_counting = not is_listing
         # The events of the values that were too large for them, and have yet to be fetched.
         self._large: dict[str, Event] = {}
@@ -86,6 +94,8 @@ class Pending:
         self._is_at_end = event.batch_end
         if event.kind == "listed":
             self._is_counting = True
+            return
+        if is_file_part(event.key):
             return
         if self._is_counting:
             self.events += 1
@@ -218,8 +228,10 @@ class Mirror:
     def _publish(self, pending: Pending) -> None:
         if pending.is_listing:
             self.contents.replace(pending.changes)
-        else:
+        elif pending.changes:
             self.contents.update(pending.changes)
+        else:
+            return
         self.listed.set()
         self._set_state(self._is_connected, True)
         self.notify()
@@ -228,7 +240,8 @@ class Mirror:
 class AsyncLocalMap(View):
     """The values below a prefix, by their full keys. A batch appears in it at once, unless the server is older than 0.8.0.
 
-    During an outage it keeps its last contents. Once it is closed or has failed for good, reads raise `Error`.
+    It leaves out the keys that store files. During an outage it keeps its last contents. Once it is closed or has failed
+    for good, reads raise `Error`.
     """
 
     def __init__(self, keys: Keys, prefix: str) -> None:
