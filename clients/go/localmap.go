@@ -34,11 +34,21 @@ type LocalMap struct {
 
 // LocalMap lists a prefix into memory, and keeps that copy current until the context ends or the map is closed.
 func (c *Client) LocalMap(ctx context.Context, prefix string) (*LocalMap, error) {
+	return c.localMap(ctx, prefix)
+}
+
+// LocalMapWithSiblings is like [Client.LocalMap], but [LocalMap.Changed] also fires when a losing sibling arrives or is removed,
+// so that the program can then call [Client.Conflicts]. The map still has only each key's winner.
+func (c *Client) LocalMapWithSiblings(ctx context.Context, prefix string) (*LocalMap, error) {
+	return c.localMap(ctx, prefix, Siblings())
+}
+
+func (c *Client) localMap(ctx context.Context, prefix string, options ...Option) (*LocalMap, error) {
 	m := &LocalMap{client: c, listed: make(chan struct{}), changed: make(chan struct{})}
 	m.ctx, m.stop = c.bind(ctx)
 	go func() {
 		for {
-			err := m.follow(prefix)
+			err := m.follow(prefix, options)
 			isTemporary := errors.Is(err, errOutpaced) || m.values != nil && asError(err).Retry
 			if !isTemporary || !sleep(m.ctx, time.Second) {
 				m.stop(err)
@@ -120,8 +130,8 @@ func (m *LocalMap) err() error {
 	return nil
 }
 
-func (m *LocalMap) follow(prefix string) error {
-	watch, err := m.client.watch(m.ctx, prefix, nil, func(connected bool) { m.set(&m.connected, connected) })
+func (m *LocalMap) follow(prefix string, options []Option) error {
+	watch, err := m.client.watch(m.ctx, prefix, options, func(connected bool) { m.set(&m.connected, connected) })
 	if err != nil {
 		return err
 	}

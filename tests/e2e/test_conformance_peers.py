@@ -1,11 +1,13 @@
-"""Times, batch ends, waiting and a ticket's reach in Python and Go. Their drivers have these further operations:
+"""Times, batch ends, changes of maps, waiting and a ticket's reach in Python and Go. Their drivers have these further operations:
 
 | Object | op and fields | Result |
 | --- | --- | --- |
 | client | times: key | The key's time in Unix ms, from each read that `count_siblings` makes |
 | | wait_synced: timeout_ms | null |
 | | share_with_reach | [ticket, reach] |
+| | local_map: key siblings | {handle} |
 | watch | next_end | [kind, key, batch_end] of the next event |
+| map | mark; has_changed | null; whether the map has reported a change since `mark` |
 """
 
 from collections.abc import Iterator, Sequence
@@ -52,6 +54,20 @@ def test_events_mark_the_end_of_a_listing_and_of_a_batch(driver: Driver, node: N
     assert [watch("next_end") for _ in range(2)] == [["put", "/a", False], ["listed", "", True]]
     db("batch", ops=[{"op": "delete", "key": "/a"}, {"op": "put", "key": "/b", "value": b"2"}])
     assert [watch("next_end")[2] for _ in range(2)] == [False, True]
+
+
+def test_map_reports_a_losing_sibling_only_on_request(driver: Driver, node: Node) -> None:
+    db = connect(driver, node)
+    loser = db("put", "/note", b"loses")["dot"]
+    db("put", "/note", b"wins", seen=[])
+    plain = db("local_map", "/")
+    asking = db("local_map", "/", siblings=True)
+    for local in plain, asking:
+        local("mark")
+    db("delete", "/note", seen=[loser])
+    wait_until(lambda: asking("has_changed"))
+    assert not plain("has_changed")
+    assert asking("snapshot") == [{"key": "/note", "value": b"wins"}]
 
 
 def test_ticket_says_from_where_it_works(driver: Driver, cluster: Cluster) -> None:

@@ -21,6 +21,8 @@ import kvdb
 
 BLOCKING = sys.argv[1] == "Client"
 objects: list[Any] = []
+# By the id of a map, its version at the last op `mark`.
+marks: dict[int, int] = {}
 callers = ThreadPoolExecutor(512)
 
 
@@ -236,6 +238,10 @@ async def execute(op: str, on: Any, given: dict[str, Any]) -> Any:
                 return None
         case "next":
             return next(on, None) if BLOCKING else await anext(on, None)
+        case "mark":
+            marks[id(on)] = on.version
+        case "has_changed":
+            return marks[id(on)] != on.version
         case "snapshot":
             return [{"key": key, "value": value} for key, value in on.items()]
         case "held":

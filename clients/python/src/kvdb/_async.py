@@ -102,9 +102,13 @@ class AsyncClient(Keys, Files, Backlogs, Salvage, Trash):
         params = {"databases": pattern, "prefix": checked_key(prefix), "from": start if cursors is None else "list"}
         return await AsyncDatabasesWatch(self._transport, params, cursors or {})._open()
 
-    async def local_map(self, prefix: str = "/") -> AsyncLocalMap:
-        """Lists a prefix into memory, and keeps that copy current."""
-        return await AsyncLocalMap(self, checked_key(prefix))._open()
+    async def local_map(self, prefix: str = "/", *, siblings: bool = False) -> AsyncLocalMap:
+        """Lists a prefix into memory, and keeps that copy current.
+
+        The map has each key's winner. With `siblings`, its `version` also rises when a losing sibling arrives or is
+        removed, so that the program can then call `conflicts`.
+        """
+        return await AsyncLocalMap(self, checked_key(prefix), siblings)._open()
 
     async def try_lock(self, key: str, ttl: Duration, *, value: Value | None = None) -> AsyncLease | None:
         """Takes a lock, or returns None if it is taken. If the owner dies, the lock is free after `ttl`.

@@ -428,11 +428,11 @@ class Client(Blocking[AsyncClient]):
         opening = self._inner.watch_databases(pattern, prefix, start=start, cursors=cursors)
         return DatabasesWatch(self._runner, self._runner.run(opening), limit)
 
-    def local_map(self, prefix: str = "/") -> LocalMap:
-        """Lists a prefix into memory, and keeps that copy current."""
+    def local_map(self, prefix: str = "/", *, siblings: bool = False) -> LocalMap:
+        """Lists a prefix into memory, and keeps that copy current; see `AsyncClient.local_map`."""
 
         def follow() -> tuple[Runner, AsyncLocalMap]:
-            return self._runner, self._runner.run(self._inner.local_map(prefix))
+            return self._runner, self._runner.run(self._inner.local_map(prefix, siblings=siblings))
 
         return LocalMap(*follow(), follow)
 

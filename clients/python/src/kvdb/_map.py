@@ -165,9 +165,10 @@ class View(Mapping[str, bytes]):
 class Mirror:
     """The task of a local map. Like `Follower`, it does not refer to its owner."""
 
-    def __init__(self, keys: Keys, prefix: str) -> None:
+    def __init__(self, keys: Keys, prefix: str, siblings: bool) -> None:
         self._keys = keys
         self._prefix = prefix
+        self._params = {"prefix": prefix, "siblings": siblings or None}
         self.contents = Contents()
         self.listed = asyncio.Event()
         self.version = 0
@@ -188,7 +189,7 @@ class Mirror:
 
     async def run(self) -> None:
         while True:
-            watch = AsyncWatch(self._keys._transport, {"prefix": self._prefix}, "list")
+            watch = AsyncWatch(self._keys._transport, self._params, "list")
             watch._follower.on_connection = lambda is_connected: self._set_state(is_connected, self._is_complete)
             try:
                 async with await watch._open():
@@ -244,9 +245,9 @@ class AsyncLocalMap(View):
     for good, reads raise `Error`.
     """
 
-    def __init__(self, keys: Keys, prefix: str) -> None:
+    def __init__(self, keys: Keys, prefix: str, siblings: bool = False) -> None:
         self._transport = keys._transport
-        self._mirror = Mirror(keys, prefix)
+        self._mirror = Mirror(keys, prefix, siblings)
 
     async def _open(self) -> Self:
         self._transport.check_process()

@@ -63,6 +63,8 @@ type request struct {
 var (
 	ctx     = context.Background()
 	objects []any
+	// marks has each map's channel from its last op "mark".
+	marks = map[*kvdb.LocalMap]<-chan struct{}{}
 )
 
 func must[T any](value T, err error) T {
@@ -242,13 +244,24 @@ func (r request) execute() (any, error) {
 		}
 		return nil, on.Err()
 	case *kvdb.LocalMap:
-		return snapshot(on)
+		return r.onMap(on)
 	case *kvdb.Registration:
 		return on.Err() == nil, nil
 	case *kvdb.Lease:
 		return r.onLease(on)
 	}
 	return r.onClient(objects[r.On].(*kvdb.Client))
+}
+
+func (r request) onMap(local *kvdb.LocalMap) (any, error) {
+	switch r.Op {
+	case "mark":
+		marks[local] = local.Changed()
+		return nil, nil
+	case "has_changed":
+		return marks[local] != local.Changed(), nil
+	}
+	return snapshot(local)
 }
 
 // snapshot also checks that Get agrees with it, unless the map has changed meanwhile.
@@ -554,6 +567,9 @@ func (r request) onClient(db *kvdb.Client) (any, error) {
 	case "watch":
 		return keep(db.Watch(ctx, r.Key, r.options()...))
 	case "local_map":
+		if r.Siblings {
+			return keep(db.LocalMapWithSiblings(ctx, r.Key))
+		}
 		return keep(db.LocalMap(ctx, r.Key))
 	case "register":
 		return keep(db.Register(ctx, r.Key, r.Value, ms(*r.TTL)))
