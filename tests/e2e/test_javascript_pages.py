@@ -1,5 +1,6 @@
 """The JavaScript client in Chromium, loaded by a plain page without a bundler."""
 
+import os
 import threading
 from collections.abc import Iterator
 from functools import partial
@@ -7,11 +8,12 @@ from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
+import kvdb
 import pytest
 from playwright.sync_api import Page, expect
 
 import manual
-from cluster import ADMIN_TOKEN, TIMEOUT, Cluster, Node, free_port, wait_until
+from cluster import ADMIN_TOKEN, BINARY, TIMEOUT, Cluster, Node, free_port, wait_until
 from conformance.faults import Relay
 from conformance.packages import Packages
 
@@ -112,6 +114,43 @@ def test_map_outlasts_a_restart_of_its_node(cluster: Cluster, site: str, page: P
     node.start(command="peer")
     node.put("/key", b"new")
     page.wait_for_function('!map.stale && map.get("/key").text === "new"')
+
+
+def test_page_follows_an_embedded_peer_across_restarts(
+    site: str, page: Page, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def start() -> kvdb.NodeClient:
+        settings = f'p2p.mdns = false\nhttp.allowed_origins = ["{site}"]'
+        peer = kvdb.start_peer(directory / "data", database="notes", listen="127.0.0.1:0", settings=settings)
+        page.evaluate("(address) => (window.address = address)", {"url": peer.url, "token": peer.token})
+        return peer
+
+    directory = tmp_path_factory.mktemp("application")
+    (directory / "kvdb").symlink_to(BINARY)
+    monkeypatch.setenv("PATH", f"{directory}:{os.environ['PATH']}")
+    connect(page, site, "http://127.0.0.1:1")
+    with start():
+        code = """
+            const locate = async () => window.address;
+            window.db = kvdb.connect(locate, { retryForMs: 3_600_000 }).database("notes");
+            // These have no watch that could notice the restart.
+            window.idle = [1, 2, 3].map(() => kvdb.connect(locate, { database: "notes" }));
+            await Promise.all(idle.map((client) => client.put("/old/key", "old")));
+            window.map = await db.localMap();
+            window.watch = await db.watch("/new");"""
+        assert evaluate(page, code) is None
+    page.wait_for_function("map.stale")
+    evaluate(page, 'window.during = db.put("/during", "outage")')
+    with start() as peer:
+        peer.put("/new/key", "new")
+        page.wait_for_function('!map.stale && map.get("/new/key") && map.get("/during")')
+        code = """
+            await during;
+            for await (const event of watch) if (event.kind === "put") return event.entry.text;"""
+        assert evaluate(page, code) == "new"
+        assert evaluate(page, 'return idle[0].deletePrefix("/old")') == 1
+        assert evaluate(page, "return (await idle[1].share()).ticket").startswith("kvdbticket")
+        assert evaluate(page, 'return (await idle[2].putFile("/file", "abc")).length') == 3
 
 
 def test_page_reads_conditions_and_sizes(cluster: Cluster, site: str, page: Page) -> None:

@@ -25,7 +25,7 @@ import {
   type Written,
 } from "./model.js";
 import { backlog, type Backlog, waitSent, waitSynced } from "./sync.js";
-import { type ConnectOptions, Transport } from "./transport.js";
+import { type ConnectOptions, type Servers, Transport } from "./transport.js";
 import * as trash from "./trash.js";
 import { type FileSource, type PutFileOptions, Upload, type Uploaded } from "./upload.js";
 import { Watch, type WatchOptions } from "./watch.js";
@@ -35,11 +35,13 @@ type Awaitable<T> = T | Promise<T>;
 /** A download collects this many pieces in each Blob, which a browser can move to disk. */
 const PIECES_PER_BLOB = 64;
 
-/** Returns a client of one database. `servers` are the URLs of one node, or of several members of a fleet. */
-export function connect(
-  servers: string | readonly string[] = "http://127.0.0.1:7070",
-  options: ConnectOptions = {},
-): Client {
+/**
+ * Returns a client of one database. `servers` are the URLs of one node, or of several members of a fleet.
+ *
+ * For a node whose URL and token change, such as an embedded peer, pass a function that returns them. The client calls it
+ * before its first request, and again whenever the node is unreachable or refuses the token.
+ */
+export function connect(servers: Servers = "http://127.0.0.1:7070", options: ConnectOptions = {}): Client {
   return new Client(servers, options);
 }
 
@@ -47,10 +49,10 @@ export function connect(
 export class Client {
   readonly #transport: Transport;
 
-  constructor(servers: string | readonly string[], options?: ConnectOptions);
+  constructor(servers: Servers, options?: ConnectOptions);
   /** @internal */
   constructor(transport: Transport);
-  constructor(servers: string | readonly string[] | Transport, options: ConnectOptions = {}) {
+  constructor(servers: Servers | Transport, options: ConnectOptions = {}) {
     this.#transport = servers instanceof Transport ? servers : new Transport(servers, options);
   }
 

@@ -18,6 +18,7 @@ export type {
 export type { UpdateOptions } from "./keys.js";
 export type { ConflictsOptions, Listing, ListOptions } from "./listing.js";
 export type { LocalMap, LocalMapOptions } from "./local-map.js";
+export type { Locate } from "./locator.js";
 export type { Conditions, Entry, Op, PutConditions, Value, Written } from "./model.js";
 export type { Backlog } from "./sync.js";
 export type { ConnectOptions } from "./transport.js";

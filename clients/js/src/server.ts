@@ -28,7 +28,7 @@ export interface Request {
   isSlow?: boolean;
 }
 
-function checkedUrl(text: string): string {
+export function checkedUrl(text: string): string {
   if (text.includes("@")) throw new TypeError("a server's URL cannot contain credentials; pass a token");
   const url = /^[^/]+:\d+\/?$/.test(text) ? `http://${text}` : text;
   if (!/^https?:\/\/[^?#]+$/i.test(url) || !URL.canParse(url)) {
@@ -37,8 +37,14 @@ function checkedUrl(text: string): string {
   return url.replace(/\/+$/, "");
 }
 
+export function checkedToken(token: string | null | undefined): string | undefined {
+  if (!token) return undefined;
+  if (!/^[!-~]+$/.test(token)) throw new TypeError("the token must be printable ASCII without spaces");
+  return token;
+}
+
 export class Server {
-  readonly url: string;
+  url: string;
   readonly liveness: Liveness;
   /** What its `/readyz` last reported. */
   peerId: string | null = null;
@@ -51,7 +57,7 @@ export class Server {
   #awaited = 0;
 
   constructor(url: string, fetch: Fetch, probeTimeoutMs: number, scopes: Scopes, onFrozen: (server: Server) => void) {
-    this.url = checkedUrl(url);
+    this.url = url;
     // A browser's `fetch` refuses to run as a method of another object.
     this.#fetch = (target, init) => fetch(target, init);
     this.liveness = new Liveness(
@@ -59,6 +65,11 @@ export class Server {
       (signal) => scopes.run(signal, (scope) => this.#probe({ signal: scope.signal })),
       () => onFrozen(this),
     );
+  }
+
+  moveTo(url: string): void {
+    if (url !== this.url) this.hasResponded = false;
+    this.url = url;
   }
 
   /** The header that lets the member's process commit a write without agreement. */

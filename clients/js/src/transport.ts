@@ -1,11 +1,21 @@
 /** Requests, with failover and retries. */
 
 import { type Call, hasPrecondition, isChange, target } from "./call.js";
-import { conclude, Expired, fromResponse, KvdbError, MaybeWritten, messageOf, Misconfigured } from "./errors.js";
+import {
+  conclude,
+  Expired,
+  fromResponse,
+  hasCode,
+  KvdbError,
+  MaybeWritten,
+  messageOf,
+  Misconfigured,
+} from "./errors.js";
 import { UPLOAD_STEP_BYTES } from "./liveness.js";
+import { type Address, type Locate, Locator } from "./locator.js";
 import { checkedList, checkedMs, checkOptions } from "./model.js";
 import { Scopes } from "./scope.js";
-import { type Fetch, IS_PAGE, type Reply, Server } from "./server.js";
+import { checkedToken, checkedUrl, type Fetch, IS_PAGE, type Reply, Server } from "./server.js";
 import { after, backoff, MIN_DEADLINE_MS, now, Semaphore, sleep } from "./waiting.js";
 
 /** Further calls of a lane queue, so that a burst uses up neither file descriptors nor a server's connections. */
@@ -17,6 +27,11 @@ const RESPONSE_GRACE_MS = 500;
 const SEARCH_INTERVAL_MS = 5000;
 const SEARCH_TIMEOUT_MS = 2000;
 const AVOID_FAILED_MS = 30_000;
+
+/** The URL of a server whose `Locate` function has yet to return. Nothing is sent there. */
+const UNLOCATED = "";
+
+export type Servers = string | readonly string[] | Locate;
 
 export interface ConnectOptions {
   /** By default `default`. */
@@ -44,6 +59,11 @@ export function checkedDatabase(name: unknown = "default"): string {
   throw new TypeError(`the database name ${JSON.stringify(name)} must be ${rule}`);
 }
 
+function checkedUrls(servers: string | readonly string[]): string[] {
+  const urls = typeof servers === "string" ? servers.split(",") : checkedList(servers, "the servers");
+  return urls.map((url) => checkedUrl(url.trim()));
+}
+
 /** The connections to one database through several servers. */
 export class Transport {
   readonly database: string;
@@ -51,28 +71,31 @@ export class Transport {
   readonly scopes: Scopes;
   current: Server;
   readonly #options: ConnectOptions;
+  readonly #locator: Locator | undefined;
   readonly #headers: Record<string, string> = {};
   readonly #retryForMs: number;
   readonly #maxDelayMs: number | undefined;
   readonly #lanes = new Map<string, Semaphore>();
   #nextSearch = -Infinity;
 
-  constructor(servers: string | readonly string[], options: ConnectOptions, parent?: Scopes) {
+  constructor(servers: Servers, options: ConnectOptions, parent?: Scopes) {
     checkOptions(options, ["database", "token", "retryForMs", "probeTimeoutMs", "maxDelayMs", "fetch"]);
     this.#options = { ...options };
     this.scopes = new Scopes(parent);
     const { token, retryForMs = 10_000, maxDelayMs } = options;
-    const urls = typeof servers === "string" ? servers.split(",") : checkedList(servers, "the servers");
+    const isLocated = typeof servers === "function";
+    if (isLocated && token) throw new TypeError("remove the option token; the function returns the token with the URL");
+    this.#locator = isLocated ? new Locator(servers, this.scopes) : undefined;
+    const urls = isLocated ? [UNLOCATED] : checkedUrls(servers);
     // With one server, a false alarm leaves nowhere to go. A page's probe can also queue for a connection.
     const defaultTimeoutMs = urls.length > 1 ? 1000 : IS_PAGE ? Infinity : 6000;
     const timeoutMs = checkedMs("probeTimeoutMs", options.probeTimeoutMs ?? defaultTimeoutMs, 1);
     const failOver = (server: Server) => this.failOver(server);
-    this.servers = urls.map((url) => new Server(url.trim(), options.fetch ?? fetch, timeoutMs, this.scopes, failOver));
+    this.servers = urls.map((url) => new Server(url, options.fetch ?? fetch, timeoutMs, this.scopes, failOver));
     if (!this.servers[0]) throw new TypeError("no server given; pass a URL such as http://127.0.0.1:7070");
     this.current = this.servers[0];
     this.database = checkedDatabase(options.database);
-    if (token && !/^[!-~]+$/.test(token)) throw new TypeError("the token must be printable ASCII without spaces");
-    if (token) this.#headers.authorization = `Bearer ${token}`;
+    this.#useToken(checkedToken(token));
     // Replaced by the id of the first fleet that responds. Servers of any other then refuse this client.
     if (urls.length > 1) this.#headers["kvdb-fleet"] = "any";
     this.#retryForMs = checkedMs("retryForMs", retryForMs, 0);
@@ -82,11 +105,21 @@ export class Transport {
   /** A transport for another database, which closes with this one. */
   derive(database: string): Transport {
     if (typeof database !== "string") throw new TypeError("the database name must be a string");
-    const urls = this.servers.map((server) => server.url);
-    const child = new Transport(urls, { ...this.#options, database }, this.scopes);
+    const servers = this.#locator?.locate ?? this.servers.map((server) => server.url);
+    const child = new Transport(servers, { ...this.#options, database }, this.scopes);
     child.current = child.servers[this.servers.indexOf(this.current)] ?? child.current;
     Object.assign(child.#headers, this.#headers);
     return child;
+  }
+
+  #useToken(token: string | undefined): void {
+    if (token) this.#headers.authorization = `Bearer ${token}`;
+    else delete this.#headers.authorization;
+  }
+
+  /** Names the present server in the locks of a browser's tabs. The name of one that can move must not change with it. */
+  get serverName(): string {
+    return this.#locator ? "located" : this.current.url;
   }
 
   close(failure?: string): void {
@@ -104,6 +137,7 @@ export class Transport {
 
   /** Moves to the next server, unless another call already has. */
   failOver(failed: Server): void {
+    this.#locator?.expire();
     failed.avoidUntil = now() + AVOID_FAILED_MS;
     if (this.current !== failed) return;
     this.current = this.servers[(this.servers.indexOf(failed) + 1) % this.servers.length] ?? failed;
@@ -129,7 +163,7 @@ export class Transport {
   }
 
   #readHeader(server: Server, call: Call, name: string): Promise<string | null> {
-    return this.attempt(server, call, (reply) => reply.bytes().then(() => reply.header(name)));
+    return this.#request(server, call, (reply) => reply.bytes().then(() => reply.header(name)));
   }
 
   json<T>(call: Call): Promise<T> {
@@ -152,6 +186,8 @@ export class Transport {
     };
     const mayRepeat = ({ code }: KvdbError) => {
       if (!call.repeat) return true;
+      const mayHaveMoved = this.#locator && [null, "unauthorized", "origin_refused"].includes(code);
+      if (mayHaveMoved && !(sent.isUnknown && isChange(call))) return true;
       return !sent.isUnknown && (call.repeat === "if_not_ready" ? code === "not_ready" : call.repeat !== "never");
     };
     try {
@@ -248,12 +284,37 @@ export class Transport {
   }
 
   async attempt<T>(server: Server, call: Call, read: (reply: Reply) => T | Promise<T>): Promise<T> {
+    const locator = this.#locator;
+    if (!locator) return this.#request(server, call, read);
+    const address = await locator.address(call);
+    try {
+      this.#moveTo(server, address);
+      return await this.#request(server, call, read);
+    } catch (error) {
+      if (!(error instanceof Misconfigured) && !hasCode(error, "unauthorized")) throw error;
+      // The node may have restarted on the same port, or another program may have that port now.
+      locator.expire();
+      const latest = await locator.address(call);
+      if (latest.url === address.url && latest.token === address.token) throw error;
+      throw new KvdbError(error.message, { code: error.code, outcome: error.outcome, retry: true });
+    }
+  }
+
+  /** Changes both at once, so that a new token is never sent to an old URL. */
+  #moveTo(server: Server, { url, token }: Address): void {
+    server.moveTo(url);
+    this.#useToken(token);
+  }
+
+  async #request<T>(server: Server, call: Call, read: (reply: Reply) => T | Promise<T>): Promise<T> {
     const { method, body, deadline, isUpload } = call;
     const headers = { ...this.#headers, ...call.headers };
     // This type makes a browser ask the server first, so that a refused origin changes nothing.
     if (method === "POST" || call.route === "") headers["content-type"] = "application/json";
     // A page cannot tell whether a failed request was sent, so its first one is never a change.
-    const needsHealth = this.#maxDelayMs !== undefined || (IS_PAGE && !server.hasResponded);
+    // Nor is one that cannot be repeated, if the server may have moved.
+    const mayBeGone = !server.hasResponded || (this.#locator !== undefined && call.repeat !== undefined);
+    const needsHealth = this.#maxDelayMs !== undefined || (IS_PAGE && mayBeGone);
     // The bound would end an upload that is still being sent.
     if (needsHealth && isChange(call) && !isUpload) Object.assign(headers, await this.#prepareChange(server, call));
     if (deadline && deadline.leftMs <= 0) throw deadline.expired("earlier requests");
@@ -287,7 +348,7 @@ export class Transport {
       stopTimer();
     }
     // Only a body tells an absent key from an absent database.
-    if (method === "HEAD") return this.attempt(server, { ...call, method: "GET" }, read);
+    if (method === "HEAD") return this.#request(server, { ...call, method: "GET" }, read);
     throw fromResponse(server.url, reply.status, refusal);
   }
 }

@@ -135,7 +135,7 @@ export class Watch implements AsyncIterableIterator<WatchEvent, undefined> {
     const turn = new Turn(scope);
     const params = { ...this.#params, from: this.#from };
     try {
-      await turn.acquire(this.#transport.current.url);
+      await turn.acquire(this.#transport.serverName);
       return await this.#transport.send({ method: "GET", route: "watch", params, signal: scope.signal }, (reply) => {
         if (!reply.header("content-type")?.startsWith("text/event-stream")) throw new TypeError("not an event stream");
         return { scope, turn, reply };

@@ -132,3 +132,70 @@ test("a mistake is named before anything is sent", async () => {
   await assert.rejects(db.subscribe({ ticket: "" }), /must be a string/);
   await assert.rejects(db.removeSubscriber(".."), /peer id or name/);
 });
+
+/** A client whose node is wherever `node` says. Every other URL refuses connections. */
+function located(t, node, locate = () => node, options = {}) {
+  const requests = [];
+  const fetch = async (url, { headers }) => {
+    const { origin } = new URL(url);
+    requests.push(`${origin} ${headers.authorization}`);
+    if (origin !== node.url)
+      throw new TypeError("fetch failed", { cause: Object.assign(new Error(), { code: "ECONNREFUSED" }) });
+    if (headers.authorization === `Bearer ${node.token}`) return Response.json({ deleted: 1, tickets: [] });
+    const problem = {
+      status: 401,
+      code: "unauthorized",
+      detail: "unknown token",
+      outcome: "not_written",
+      retry: false,
+    };
+    return Response.json(problem, { status: 401 });
+  };
+  const db = connect(locate, { fetch, ...options });
+  t.after(() => db.close());
+  return { db, requests };
+}
+
+test("a client follows a new URL or token, and sends neither with the other's old value", async (t) => {
+  const node = { url: "http://127.0.0.1:1", token: "first" };
+  const locate = t.mock.fn(() => node);
+  const { db, requests } = located(t, node, locate);
+  await Promise.all([db.tickets(), db.tickets()]);
+  Object.assign(node, { url: "http://127.0.0.1:2", token: "second" });
+  await db.tickets();
+  node.token = "third";
+  await db.deletePrefix("/");
+  await db.database("other").tickets();
+  const pairs = ["1 Bearer first", "2 Bearer second", "2 Bearer third"].map((pair) => `http://127.0.0.1:${pair}`);
+  assert.deepEqual([[...new Set(requests)], locate.mock.callCount()], [pairs, 4]);
+});
+
+test("a refused token is final if the function returns it again", async (t) => {
+  const node = { url: "http://127.0.0.1:1", token: "right" };
+  const { db, requests } = located(t, node, () => ({ ...node, token: "wrong" }));
+  await assert.rejects(db.get("/a"), { code: "unauthorized", retry: false });
+  assert.equal(requests.length, 1);
+});
+
+test("nothing is sent to a lost address while the function fails", async (t) => {
+  const node = { url: "http://127.0.0.1:1", token: "first" };
+  const locate = t.mock.fn(() => assert.fail("the application is restarting"));
+  locate.mock.mockImplementationOnce(() => ({ ...node, url: "http://127.0.0.1:2" }));
+  const { db, requests } = located(t, node, locate, { retryForMs: 300 });
+  await assert.rejects(db.put("/a", ""), { message: /is restarting/, outcome: "not_written", retry: true });
+  assert.equal(requests.length, 1);
+  locate.mock.mockImplementation(() => node.url);
+  await assert.rejects(db.get("/a"), /must return { url, token }/);
+  locate.mock.mockImplementation(() => node);
+  assert.deepEqual(await db.tickets(), []);
+});
+
+test("a function that hangs outlasts no deadline, and is called again", async (t) => {
+  const node = { url: "http://127.0.0.1:1", token: "first" };
+  const locate = t.mock.fn(() => node);
+  locate.mock.mockImplementationOnce(() => new Promise(() => undefined));
+  const { db } = located(t, node, locate, { retryForMs: 60_000 });
+  await assert.rejects(db.get("/a", { deadlineMs: 100 }), /waiting for the server's address/);
+  assert.deepEqual(await db.tickets(), []);
+  assert.throws(() => connect(locate, { token: "first" }), /remove the option token/);
+});
