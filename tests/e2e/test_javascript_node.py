@@ -176,6 +176,20 @@ def test_bundled_binary_runs_with_private_files_and_a_secret_token(
     assert [path for path in (tmp_path / "data").rglob("*") if stat.S_IMODE(path.stat().st_mode) & 0o077] == []
 
 
+def test_files_of_a_copied_directory_become_private(launch: Launch, tmp_path: Path) -> None:
+    original = tmp_path / "original"
+    copy = tmp_path / "copy"
+    application = launch()
+    application.start(original)
+    application('await db.put("/key", "kept"); await db.close()')
+    (original / "peers.txt").touch()
+    shutil.copytree(original, copy)
+    run("chmod", "-R", "go+rX", copy)
+    application.start(copy)
+    assert application('return (await db.get("/key")).text') == "kept"
+    assert [path.name for path in (copy, *copy.iterdir()) if path.stat().st_mode & 0o077] == ["copy", "peers.txt"]
+
+
 def test_entries_have_their_time(launch: Launch, cluster: Cluster) -> None:
     node = cluster.standalone()
     node.put("/key", b"value")

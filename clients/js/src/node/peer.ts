@@ -2,7 +2,7 @@
 
 import { randomBytes } from "node:crypto";
 import { existsSync } from "node:fs";
-import { mkdir, stat } from "node:fs/promises";
+import { chmod, mkdir, readdir, stat } from "node:fs/promises";
 import { isIP } from "node:net";
 import { devNull } from "node:os";
 import { join, resolve } from "node:path";
@@ -19,6 +19,9 @@ import { Child, findBinary } from "./child.js";
 const EXIT_RETRY = 3;
 const RETRY_WINDOW_MS = 2000;
 const RETRY_DELAY_MS = 200;
+/** The node's entries in its directory (docs/design/formats.md), and their drafts. The Python client has the same list. */
+const OWN_FILES =
+  /^(store|identity|peers|holders|purges|shards|drops|(fleet|watch)-time|replica|rebase|excluded|salvage|backup-view|token|running|owners)(\.(key|state|past|new|old))?$/;
 
 /** A process that attaches uses only `database`, `timeoutMs` and `onLog`. Its `durability` and any `settings` must be those of the first. */
 export interface PeerOptions {
@@ -102,6 +105,16 @@ function multiaddrs(listen: string): string {
   return `${base}/tcp/${port},${base}/udp/${port}/quic-v1`;
 }
 
+async function makePrivate(path: string): Promise<void> {
+  try {
+    const { mode } = await stat(path);
+    if (mode & 0o077) await chmod(path, mode & 0o700);
+  } catch (error) {
+    // A running peer renames its drafts.
+    if ((error as NodeJS.ErrnoException).code !== "ENOENT") throw error;
+  }
+}
+
 /** Leaves the mode of an existing directory alone, since it may have other uses. */
 async function prepareDirectory(directory: string): Promise<void> {
   const has = (name: string) => existsSync(join(directory, name));
@@ -113,6 +126,10 @@ async function prepareDirectory(directory: string): Promise<void> {
   const { mode, uid, gid } = await stat(directory);
   if (mode & (gid === process.getegid() ? 0o002 : 0o022) || ![0, process.geteuid()].includes(uid)) {
     throw new Error("other users can write to the directory; use a new subdirectory, or one of your own");
+  }
+  // A copy of a data directory may have lost its modes.
+  for (const name of has("store/kvdb.format") ? await readdir(directory) : []) {
+    if (OWN_FILES.test(name)) await makePrivate(join(directory, name));
   }
 }
 
