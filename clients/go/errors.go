@@ -23,7 +23,8 @@ const (
 	Written Outcome = "written"
 )
 
-// Reason says why a condition failed.
+// Reason says why a condition failed, or why a sharing call was refused, as in "expired_ticket". docs/reference/errors.md
+// in the repository lists the reasons for those refusals.
 type Reason string
 
 // The reasons for a failed condition.
@@ -60,7 +61,7 @@ type Error struct {
 	Request string
 	// Key is the key of the first op whose condition failed, if one did.
 	Key string
-	// Reason says why that condition failed.
+	// Reason says why that condition failed, or why a sharing call was refused; empty if the server did not say.
 	Reason Reason
 	// Current is the dot of that key's value; empty if it has none.
 	Current string
@@ -127,6 +128,7 @@ type problem struct {
 	Status                int
 	Code, Detail, Current string
 	Outcome               Outcome
+	Reason                Reason
 	Retry, Final          bool
 	Write                 struct{ Dot string }
 }
@@ -138,10 +140,26 @@ var conditionPattern = regexp.MustCompile(`(?s)^the condition on (.*) does not h
 
 var creationPattern = regexp.MustCompile(`create it with PUT /v1/databases/[\w.-]+`)
 
+// optionNames replaces each flag of the CLI that stands alone in a server's message with this client's option.
+var optionNames = strings.NewReplacer(
+	"`--force`", "`Force()`",
+	"`--leave-group`", "`LeaveGroup()`",
+	"`--leave-peers`", "`LeavePeers()`",
+	"`--merge`", "`Merge()`",
+	"`--new-group`", "`NewGroup()`",
+	"`--owned`", "`Owned()`",
+	"`--peer`", "`ForPeer`",
+	"`--set-aside`", "`SetAside()`",
+)
+
 func (p *problem) asError() *Error {
 	retry := p.Retry || (p.Status >= 500 && p.Status != http.StatusNotImplemented)
 	detail := creationPattern.ReplaceAllString(p.Detail, "create it with CreateDatabase")
-	err := &Error{Code: p.Code, Outcome: p.Outcome, Retry: retry, cause: errors.New(detail), dot: p.Write.Dot}
+	// The message of a failed condition quotes a key.
+	if p.Code != "condition_failed" {
+		detail = optionNames.Replace(detail)
+	}
+	err := &Error{Code: p.Code, Outcome: p.Outcome, Retry: retry, Reason: p.Reason, cause: errors.New(detail), dot: p.Write.Dot}
 	err.Final = p.Final && p.Code == "condition_failed"
 	if p.Detail == `unknown parameter "siblings"` || p.Detail == `unknown parameter "sent"` {
 		// Another server may have been upgraded.

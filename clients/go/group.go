@@ -198,7 +198,7 @@ func (c *Client) catchUp(ctx context.Context, status Subscription) (Subscription
 		switch {
 		case status.Right == "removed":
 			cause := fmt.Errorf("this node was removed from the group of %s; get a new ticket, or found a new group with NewGroup", name)
-			return Subscription{}, &Error{Code: "forbidden", Outcome: NotWritten, cause: cause}
+			return Subscription{}, &Error{Code: "forbidden", Reason: "removed", Outcome: NotWritten, cause: cause}
 		case status.State == "paused" || status.State == "left":
 			return Subscription{}, invalid("%s was paused or unsubscribed before it had caught up", name)
 		case status.CaughtUp:
@@ -211,7 +211,7 @@ func (c *Client) catchUp(ctx context.Context, status Subscription) (Subscription
 		case status.Obstacle == "":
 			unblocked = time.Now()
 		case time.Since(unblocked) >= obstacleGrace:
-			cause := fmt.Errorf("%s has not caught up: %s", name, status.Obstacle)
+			cause := fmt.Errorf("%s has not caught up: %s", name, optionNames.Replace(status.Obstacle))
 			return Subscription{}, &Error{Code: "not_caught_up", Outcome: NotWritten, Retry: true, cause: cause}
 		}
 		missing := status.MissingBlocks

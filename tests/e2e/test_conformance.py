@@ -1350,6 +1350,52 @@ def test_peer_moves_to_a_new_owned_group(users: list[User], cluster: Cluster) ->
     on_two_peers(users, cluster, case)
 
 
+def test_refused_sharing_call_has_its_reason(users: list[User], cluster: Cluster) -> None:
+    def case(laptop: Remote, phone: Remote) -> None:
+        revoked = laptop("share", owned=True)
+        laptop("revoke_ticket", ticket=revoked)
+        ticket = laptop("share")
+        phone("put", "/phone", b"")
+        for text, reason in {ticket[:-9]: "malformed_ticket", revoked: "revoked_ticket"}.items():
+            error = phone.fails("subscribe", ticket=text, merge=True)
+            assert (error.code, error.reason) == ("bad_request", reason)
+        assert laptop.fails("subscribe", ticket=ticket).reason == "own_ticket"
+        error = phone.fails("subscribe", ticket=ticket)
+        assert (error.code, error.reason) == ("database_exists", "has_data")
+        phone("subscribe", ticket=ticket, merge=True)
+        assert phone.fails("share").reason == "not_owner"
+        assert laptop.fails("remove_subscriber", peer="no one").reason is None
+
+    on_two_peers(users, cluster, case)
+
+
+def test_refused_sharing_call_names_the_options_of_its_client(users: list[User], cluster: Cluster) -> None:
+    python = ["merge=True", "leave_group=True", "set_aside=True", "force=True"]
+    names = {
+        "python": python,
+        "asyncio": python,
+        "go": ["Merge()", "LeaveGroup()", "SetAside()", "Force()"],
+        "javascript": ["merge: true", "leaveGroup: true", "setAside: true", "force: true"],
+    }
+
+    def case(laptop: Remote, phone: Remote) -> None:
+        merge, leave_group, set_aside, force = (f"`{name}`" for name in names[phone.driver.language])
+        phone("put", "/phone", b"")
+        ticket = laptop("share")
+        message = phone.fails("subscribe", ticket=ticket).message
+        assert merge in message
+        # A whole command stays as it is.
+        assert "`kvdb unsubscribe default --force`" in message
+        phone("subscribe", ticket=ticket, merge=True)
+        ticket = laptop("share", new_group=True)
+        phone("put", "/late", b"")
+        assert leave_group in phone.fails("subscribe", ticket=ticket).message
+        assert set_aside in phone.fails("subscribe", ticket=ticket, leave_group=True).message
+        assert force in phone.fails("unsubscribe").message
+
+    on_two_peers([user for user in users if not user.is_rust], cluster, case)
+
+
 def test_subscribing_waits_for_a_connected_peer_to_confirm(users: list[User], cluster: Cluster) -> None:
     def case(user: User) -> None:
         error = user.connect([phone.url], token=ADMIN_TOKEN).fails("subscribe", timeout_ms=1000)

@@ -2,7 +2,19 @@
 
 export type Outcome = "not_written" | "maybe_written" | "written";
 
-type Details = Partial<Pick<KvdbError, "code" | "outcome" | "retry" | "request" | "final">>;
+type Details = Partial<Pick<KvdbError, "code" | "outcome" | "retry" | "request" | "final" | "reason">>;
+
+/** The server's messages name the flags of the CLI. */
+const OPTIONS: Partial<Record<string, string>> = {
+  "--force": "force: true",
+  "--leave-group": "leaveGroup: true",
+  "--leave-peers": "leavePeers: true",
+  "--merge": "merge: true",
+  "--new-group": "newGroup: true",
+  "--owned": "owned: true",
+  "--peer": "peer",
+  "--set-aside": "setAside: true",
+};
 
 /** A failed call. */
 export class KvdbError extends Error {
@@ -17,6 +29,8 @@ export class KvdbError extends Error {
   request: string | null;
   /** Whether a condition failed and no attempt with this request id can take effect, even an unanswered one. */
   readonly final: boolean;
+  /** Why a sharing call was refused, such as `expired_ticket`, or null. See docs/reference/errors.md. */
+  readonly reason: string | null;
 
   constructor(message: string, details: Details = {}) {
     super(message);
@@ -25,6 +39,7 @@ export class KvdbError extends Error {
     this.retry = details.retry ?? false;
     this.request = details.request ?? null;
     this.final = details.final ?? false;
+    this.reason = details.reason ?? null;
   }
 }
 
@@ -34,7 +49,7 @@ export class ConditionFailed extends KvdbError {
   /** The key of the first op whose condition failed. */
   key: string | null = null;
   /** `absent` if that key has no value, or `changed` if it has one that the condition does not allow. */
-  reason: "absent" | "changed" | null = null;
+  override reason: "absent" | "changed" | null = null;
   /** The dot of that value. */
   current: string | null = null;
 }
@@ -62,17 +77,23 @@ export interface Problem {
   retry: boolean;
   final?: boolean;
   current?: string | null;
+  reason?: string | null;
+}
+
+/** Replaces each flag that stands alone in backticks with this client's option. */
+export function nameOptions(message: string): string {
+  return message.replace(/`(--[a-z-]+)`/g, (_, flag: string) => `\`${OPTIONS[flag] ?? flag}\``);
 }
 
 export function fromProblem(problem: Problem): KvdbError {
-  const { status, code, outcome, final } = problem;
+  const { status, code, outcome, final, reason } = problem;
   const retry = problem.retry || (status >= 500 && status !== 501);
   const detail = problem.detail.replace(/with PUT \/v1\/databases\/[\w.-]+/, "with createDatabase()");
   if (/^unknown parameter "(siblings|sent)"$/.test(detail)) {
     // Another server may have been upgraded.
     return new Misconfigured(`${detail}; this call needs a server of release 0.7.0 or later`, { code, retry: true });
   }
-  if (code !== "condition_failed") return new KvdbError(detail, { code, outcome, retry });
+  if (code !== "condition_failed") return new KvdbError(nameOptions(detail), { code, outcome, retry, reason });
   const error = new ConditionFailed(detail, { code, outcome, retry, final });
   // Servers name the key only in the text.
   error.key = /^the condition on (.*) does not hold: /s.exec(problem.detail)?.[1] ?? null;
@@ -102,14 +123,14 @@ export function fromResponse(server: string, status: number, body: string): Kvdb
 
 /** The error of a call, given that of its last attempt and whether any attempt may have been written. */
 export function conclude(last: KvdbError, request: string | null = null, isUnknown = false): KvdbError {
-  const { message, code, outcome, retry } = last;
+  const { message, code, outcome, retry, reason } = last;
   if (request !== null && isUnknown && !last.final) {
     // Any other refusal says nothing about an earlier attempt that is still in transit.
     const doubt = outcome === "written" ? "" : `; request ${request} may have been written`;
     return new MaybeWritten(message + doubt, { code, outcome, retry, request });
   }
   if (last instanceof ConditionFailed) return Object.assign(last, { request });
-  return new KvdbError(message, { code, retry, request });
+  return new KvdbError(message, { code, retry, request, reason });
 }
 
 export function hasCode(error: unknown, ...codes: string[]): error is KvdbError {

@@ -2,7 +2,7 @@
 
 import { type Call, type Cancellable, jsonBody } from "./call.js";
 import { camelCase } from "./encoding.js";
-import { hasCode, isTemporary, KvdbError, MaybeWritten } from "./errors.js";
+import { hasCode, isTemporary, KvdbError, MaybeWritten, nameOptions } from "./errors.js";
 import { checkedMs, checkOptions, encodeConditions } from "./model.js";
 import type { Transport } from "./transport.js";
 import { after, now } from "./waiting.js";
@@ -162,14 +162,17 @@ export async function catchUp(
   for (let status = first; ; status = await askPeer(transport, call)) {
     if (status.right === "removed") {
       const advice = "get a new ticket, or found a new group with share({ newGroup: true })";
-      throw new KvdbError(`this node was removed from the group of ${name}; ${advice}`, { code: "forbidden" });
+      throw new KvdbError(`this node was removed from the group of ${name}; ${advice}`, {
+        code: "forbidden",
+        reason: "removed",
+      });
     }
     if (status.state === "paused" || status.state === "left") {
       throw new KvdbError(`${name} is paused or unsubscribed; resume it with subscribe()`);
     }
     if (status.caughtUp && (await isConfirmed(transport, call, giveUp))) return status;
     if (!status.obstacle) unblocked = now();
-    else if (now() >= unblocked + OBSTACLE_GRACE_MS) throw behind(`: ${status.obstacle}`);
+    else if (now() >= unblocked + OBSTACLE_GRACE_MS) throw behind(`: ${nameOptions(status.obstacle)}`);
     if (now() >= giveUp) {
       const connected = status.subscribers.filter(({ link }) => link === "connected" || link === "differs");
       throw behind(` yet: ${status.missingBlocks} blocks to fetch, ${connected.length} subscribers connected`);

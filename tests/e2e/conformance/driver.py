@@ -1,8 +1,9 @@
 """Runs a client library in a driver process.
 
 To add a language, write a driver and list it in `commands`. A driver reads one JSON request per line from stdin, and writes
-`{"ok": RESULT}` or `{"error": {kind, code, outcome, retry, final, request, message, condition}}` before it reads the
-next. `condition` is null or `[key, reason, current]`. `kind` is the class that the library's users would test for:
+`{"ok": RESULT}` or `{"error": {kind, code, outcome, retry, final, request, message, condition, reason}}` before it
+reads the next. `reason` says why a sharing call was refused.
+`condition` is null or `[key, reason, current]`. `kind` is the class that the library's users would test for:
 `condition_failed`, `maybe_written` or `other`.
 
 A request has an `op`, and `on` names the object to call. A result with a `handle` is a new object. Every `value` is in base64.
@@ -112,6 +113,7 @@ class CallError(Exception):
         self.request: str | None = error["request"]
         self.message: str = error["message"]
         self.condition: list[str | None] | None = error["condition"]
+        self.reason: str | None = error["reason"]
 
 
 class Driver:

@@ -260,7 +260,13 @@ def describe(error: Exception) -> dict[str, Any]:
     known = error if isinstance(error, kvdb.Error) else kvdb.Error(str(error))
     kind = {kvdb.ConditionFailed: "condition_failed", kvdb.MaybeWritten: "maybe_written", kvdb.Error: "other"}
     condition = [known.key, known.reason, known.current] if isinstance(known, kvdb.ConditionFailed) else None
-    return {"kind": kind[type(known)], "condition": condition, "message": str(known), **vars(known)}
+    return {
+        "kind": kind[type(known)],
+        "condition": condition,
+        "message": str(known),
+        "reason": known.reason,
+        **vars(known),
+    }
 
 
 def encode(result: Any) -> Any:

@@ -6,6 +6,17 @@ import ssl
 from typing import Any, Literal
 
 Outcome = Literal["not_written", "maybe_written", "written"]
+# The server's messages name the flags of the CLI.
+OPTIONS = {
+    "--force": "force=True",
+    "--leave-group": "leave_group=True",
+    "--leave-peers": "leave_peers=True",
+    "--merge": "merge=True",
+    "--new-group": "new_group=True",
+    "--owned": "owned=True",
+    "--peer": "peer",
+    "--set-aside": "set_aside=True",
+}
 
 
 class Error(Exception):
@@ -17,7 +28,10 @@ class Error(Exception):
         retry: Whether the same call may succeed later.
         request: The request id of a write. Repeating the write with it takes effect at most once.
         final: Whether a condition failed and no attempt with this request id can take effect, even an unanswered one.
+        reason: Why a sharing call was refused, such as `expired_ticket`, or None. See `docs/reference/errors.md`.
     """
+
+    reason: str | None = None
 
     def __init__(
         self,
@@ -69,6 +83,11 @@ def is_tls_refusal(error: OSError) -> bool:
     return isinstance(error, ssl.SSLError) and re.search(reasons, str(error)) is not None
 
 
+def name_options(message: str) -> str:
+    """Replaces each flag that stands alone in backticks with this client's option."""
+    return re.sub("`(--[a-z-]+)`", lambda flag: f"`{OPTIONS.get(flag[1], flag[1])}`", message)
+
+
 def from_problem(problem: Any) -> Error:
     status = problem["status"]
     retry = problem["retry"] or (status >= 500 and status != 501)
@@ -80,7 +99,8 @@ def from_problem(problem: Any) -> Error:
         detail = re.sub(
             r"create it with PUT /v1/databases/[\w.-]+", "create it with create_database()", problem["detail"]
         )
-        failure = Error(detail, problem["code"], problem["outcome"], retry)
+        failure = Error(name_options(detail), problem["code"], problem["outcome"], retry)
+        failure.reason = problem.get("reason")
         failure._dot = (problem.get("write") or {}).get("dot")
         return failure
     error = ConditionFailed(problem["detail"], problem["code"], problem["outcome"], retry)
@@ -108,7 +128,9 @@ def from_response(server: str, status: int, body: bytes) -> Error:
 def final(last: Error, request: str | None, unknown: bool) -> Error:
     """The error of a call, given that of its last attempt and whether any attempt may have been written."""
     if request is None:
-        return Error(str(last), last.code, retry=last.retry)
+        refusal = Error(str(last), last.code, retry=last.retry)
+        refusal.reason = last.reason
+        return refusal
     if unknown and last.outcome == "written":
         written = MaybeWritten(str(last), last.code, "written", last.retry, request)
         written._dot = last._dot

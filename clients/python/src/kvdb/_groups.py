@@ -9,7 +9,7 @@ from time import monotonic
 from typing import Any
 from urllib.parse import quote
 
-from ._errors import Error, MaybeWritten
+from ._errors import Error, MaybeWritten, name_options
 from ._model import Duration, seconds, ttl_ms
 from ._transport import JSON, Call, Params, Transport
 
@@ -203,7 +203,9 @@ class Groups:
         while True:
             if status.right == "removed":
                 advice = "get a new ticket, or found a new group with `share(new_group=True)`"
-                raise Error(f"this node was removed from the group of {name}; {advice}", "forbidden")
+                removed = Error(f"this node was removed from the group of {name}; {advice}", "forbidden")
+                removed.reason = "removed"
+                raise removed
             if status.state in ("paused", "left"):
                 raise Error(f"{name} was paused or unsubscribed before it had caught up")
             if status.caught_up and await self._is_confirmed(name, give_up - monotonic()):
@@ -211,7 +213,7 @@ class Groups:
             if status.obstacle is None:
                 unblocked = monotonic()
             elif monotonic() >= unblocked + OBSTACLE_GRACE:
-                raise Error(f"{name} has not caught up: {status.obstacle}", "not_caught_up", retry=True)
+                raise Error(f"{name} has not caught up: {name_options(status.obstacle)}", "not_caught_up", retry=True)
             if monotonic() >= give_up:
                 connected = sum(it.link in ("connected", "differs") for it in status.subscribers)
                 state = f"{status.missing_blocks} blocks to fetch, {connected} subscribers connected"

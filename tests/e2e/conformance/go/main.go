@@ -625,7 +625,7 @@ func describe(err error) object {
 	return object{
 		"kind": kind, "code": orNull(known.Code), "outcome": known.Outcome, "condition": condition,
 		"retry": known.Retry, "request": orNull(known.Request), "message": known.Error(),
-		"final": known.Final,
+		"final": known.Final, "reason": orNull(string(known.Reason)),
 	}
 }
 
