@@ -21,6 +21,9 @@ type LostValue struct {
 	Lost time.Time
 	// Remover is the peer id of the node that removed it. It and RemoverName are empty if the server does not know them.
 	Remover, RemoverName string
+	// Change is the id of the write that removed it, which all values of one batch share. Among the ids of one server, the
+	// greater string is the later change.
+	Change string
 }
 
 // SkippedKey is a key that an undo did not restore.
@@ -49,6 +52,10 @@ func Since(start time.Time) Option {
 
 // Within is like [Since], for this long before the server's time.
 func Within(age time.Duration) Option { return duration("within_ms", "Within", age, 0, maxTTL) }
+
+// Change makes an undo take exactly the values that one write removed, given the Change of a [LostValue]. Up to 1,000 keys
+// or 1 MiB return in one atomic batch. It excludes [Since] and [Within].
+func Change(id string) Option { return Option{name: "change", value: id} }
 
 // Overwrite makes an undo also replace the value that a key has now.
 func Overwrite() Option { return Option{name: "overwrite", value: "true"} }
@@ -104,31 +111,32 @@ func (r *lostRecord) UnmarshalJSON(text []byte) error {
 		return err
 	}
 	var fields struct {
-		Loss, Remover string
-		RemoverName   string `json:"remover_name"`
-		LostMS        int64  `json:"lost_ms"`
+		Loss, Remover, Change string
+		RemoverName           string `json:"remover_name"`
+		LostMS                int64  `json:"lost_ms"`
 	}
 	err := json.Unmarshal(text, &fields)
 	r.Key, r.Dot, r.Value = stored.Key, stored.Dot, stored.Value
 	r.Loss, r.Lost, r.Remover, r.RemoverName = fields.Loss, time.UnixMilli(fields.LostMS), fields.Remover, fields.RemoverName
+	r.Change = fields.Change
 	return err
 }
 
 // Undo puts back the last value that a key has lost. If the key has a value now, it is skipped.
-// It takes [Overwrite], [Since], [Within] and [Durability].
+// It takes [Overwrite], [Since], [Within], [Change] and [Durability].
 func (c *Client) Undo(ctx context.Context, key string, options ...Option) (Undone, error) {
 	return c.undo(ctx, "key", key, options)
 }
 
-// UndoPrefix puts back the first value that each key below a prefix has lost since the time that [Since] or [Within] must give;
-// otherwise it is like [Client.Undo]. It deletes no key. It is not atomic, so repeat it with the same [Since] after a failure.
+// UndoPrefix is like [Client.Undo] for the keys below a prefix, but needs [Since], [Within] or [Change]. It deletes no key.
+// The call as a whole is not atomic, so repeat it with the same [Since] or [Change] after a failure.
 func (c *Client) UndoPrefix(ctx context.Context, prefix string, options ...Option) (Undone, error) {
 	return c.undo(ctx, "prefix", prefix, options)
 }
 
 func (c *Client) undo(ctx context.Context, parameter, path string, options []Option) (Undone, error) {
 	undone := Undone{Skipped: []SkippedKey{}, OtherValues: []string{}}
-	params, err := collect(options, "since within_ms overwrite durability")
+	params, err := collect(options, "since within_ms change overwrite durability")
 	if err != nil {
 		return undone, err
 	}

@@ -1130,10 +1130,9 @@ def test_lost_values_are_listed_restored_and_erased(users: list[User], cluster: 
         laptop("batch", ops=[put_op(key, value) for key, value in values.items()])
         laptop("delete_prefix", "/n")
         laptop("put", "/n/0001", b"new", durability="require(2)")
-        lost = [
-            {"key": key, "value": value, "loss": "deleted", "remover_name": "laptop"} for key, value in values.items()
-        ]
-        assert phone("trash", "/n") == lost
+        lost = phone("trash", "/n")
+        assert [(entry["key"], entry["value"]) for entry in lost] == list(values.items())
+        assert {(entry["loss"], entry["remover_name"]) for entry in lost} == {("deleted", "laptop")}
         assert phone("trash", "/n/0002", exact=True) == lost[2:3]
         nothing = {"restored": 0, "unchanged": 0, "skipped": [], "other_values": [], "incomplete": False}
         assert phone("undo_prefix", "/n", since_ms=int(time.time() * 1000) + HOUR_MS) == nothing
@@ -1153,6 +1152,32 @@ def test_lost_values_are_listed_restored_and_erased(users: list[User], cluster: 
         assert_refused(error, "bad_request")
         assert "a fleet has no trash" in error.message
         assert "one server" in user.connect().fails("trash", "/").message
+
+
+def test_undo_of_a_change_restores_only_the_values_that_it_removed(user: User, cluster: Cluster) -> None:
+    db = user.connect([cluster.peer("laptop", ADMIN_TOKEN).url], token=ADMIN_TOKEN)
+    # More than one page.
+    deleted = [f"/n/{number:04}" for number in range(1100)]
+    db("batch", ops=[put_op(key, b"old") for key in [*deleted, "/n/earlier", "/n/edited", "/outside"]])
+    db("delete", "/n/earlier")
+    deletes = [{"op": "delete", "key": key} for key in [*deleted, "/outside"]]
+    db("batch", ops=[*deletes, put_op("/n/edited", b"new"), put_op("/n/added", b"new")])
+    changes = {lost["key"]: lost["change"] for lost in db("trash", "/n")}
+    last = max(changes.values())
+    assert [key for key, change in changes.items() if change != last] == ["/n/earlier"]
+
+    assert db("undo", "/n/earlier", change=last)["restored"] == 0
+    undone = db("undo_prefix", "/n", change=last)
+    assert (undone["restored"], undone["skipped"]) == (1100, [{"key": "/n/edited", "reason": "has_value"}])
+    undone = db("undo_prefix", "/n", change=last, overwrite=True)
+    assert (undone["restored"], undone["unchanged"]) == (1, 1100)
+    assert values(db("list", "/")) == dict.fromkeys([*deleted, "/n/edited"], b"old") | {"/n/added": b"new"}
+    assert db("undo", "/outside", change=last)["restored"] == 1
+
+    # The types of the Rust client may rule these out.
+    for mistake in [] if user.is_rust else [{}, {"change": ""}, {"change": "?"}, {"change": last, "within_ms": 1}]:
+        error = db.fails("undo_prefix", "/n", **mistake)
+        assert (error.outcome, error.retry) == ("not_written", False)
 
 
 def test_conflicts_are_counted_listed_and_attributed(users: list[User], cluster: Cluster) -> None:

@@ -239,7 +239,7 @@ def test_map_shows_every_batch_whole(launch: Launch, cluster: Cluster) -> None:
     assert [values for values in shown[1:] if values != [values[0]] * 3] == []
 
 
-@pytest.mark.parametrize("index", [0, 1])
+@pytest.mark.parametrize("index", [0, 1, 2])
 def test_example_of_the_manual_prints_its_output(
     packages: Packages, binaries: Path, tmp_path: Path, index: int
 ) -> None:

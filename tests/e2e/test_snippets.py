@@ -47,7 +47,7 @@ def test_snippet_prints_the_documented_output(
 def test_edit_snippet_keeps_an_unseen_value(
     cluster: Cluster, packages: Packages, tmp_path: Path, language: str
 ) -> None:
-    code = snippets(language)[1]
+    (code,) = (code for code in snippets(language) if ", edited" in code)
     if language == "go":
         command = [packages.build_go("edit", code)]
         assert run(program("gofmt"), "-d", command[0].with_name("main.go")) == ""
@@ -68,13 +68,14 @@ def test_edit_snippet_keeps_an_unseen_value(
 def test_snippets_that_start_a_node_run_with_the_binary_on_path(
     cluster: Cluster, packages: Packages, tmp_path: Path
 ) -> None:
-    _, _, private, replica, peers, test = snippets("python")
+    _, undo, _, private, replica, peers, test = snippets("python")
     member = cluster.add()
     member.start(command="up")
     member.cli("db", "create", "sales")
     (tmp_path / "kvdb").symlink_to(BINARY)
     variables = {"PATH": str(tmp_path), "INVITATION": member.cli("invite", "--replica=sales")}
-    for name, code in {"private.py": private, "replica.py": replica, "peers.py": peers, "test_it.py": test}.items():
+    programs = {"undo.py": undo, "private.py": private, "replica.py": replica, "peers.py": peers, "test_it.py": test}
+    for name, code in programs.items():
         (tmp_path / name).write_text(code)
         run(sys.executable, "-m", "mypy", "--strict", f"--python-executable={packages.python}", name, cwd=tmp_path)
         run(packages.python, name, cwd=tmp_path, **variables)

@@ -254,13 +254,9 @@ export class Client {
     return trash.undo(this.#transport, { key: checkedKey(key) }, options);
   }
 
-  /** Puts back the first value that each key below a prefix has lost since a time. It is not atomic, and deletes no key. */
-  async undoPrefix(
-    prefix: string,
-    since: Date | number,
-    options: Omit<trash.UndoOptions, "since"> = {},
-  ): Promise<trash.Undone> {
-    return trash.undo(this.#transport, { prefix: checkedKey(prefix) }, { ...options, since });
+  /** Puts back what the keys below a prefix have lost `since` a time, or in one `change`. It deletes no key. */
+  async undoPrefix(prefix: string, options: trash.UndoOptions): Promise<trash.Undone> {
+    return trash.undo(this.#transport, { prefix: checkedKey(prefix) }, options);
   }
 
   /** Erases this database's values from the server's trash, and returns their number. Other nodes keep theirs. */

@@ -18,6 +18,8 @@ export interface LostValue {
   /** The peer id of the node that removed it, if the server knows that. */
   remover: string | null;
   removerName: string | null;
+  /** The id of the write that removed it, which all values of one batch share. On one server, a greater id is later. */
+  change: string;
 }
 
 export interface TrashOptions extends Cancellable {
@@ -28,6 +30,8 @@ export interface TrashOptions extends Cancellable {
 export interface UndoOptions extends Cancellable {
   /** Restore the first value that was lost since this time, or within this many milliseconds. */
   since?: Date | number;
+  /** In place of `since`: restore exactly what this write removed, up to 1,000 keys or 1 MiB in each atomic batch. */
+  change?: string;
   /** Also restore a key that has a value now. */
   overwrite?: boolean;
   durability?: string;
@@ -78,9 +82,13 @@ export async function emptyTrash(transport: Transport): Promise<number> {
 }
 
 export async function undo(transport: Transport, keys: Params, options: UndoOptions): Promise<Undone> {
-  checkOptions(options, ["since", "overwrite", "durability", "signal"]);
-  const { since, overwrite, durability, signal } = options;
-  const params: Params = { ...keys, overwrite, durability };
+  checkOptions(options, ["since", "change", "overwrite", "durability", "signal"]);
+  const { since, change, overwrite, durability, signal } = options;
+  if (change !== undefined && typeof change !== "string") throw new TypeError("change must be that of a trash entry");
+  if (since !== undefined && change !== undefined) throw new TypeError("since and change are mutually exclusive");
+  if ("prefix" in keys && since === undefined && change === undefined)
+    throw new TypeError("give either since or change");
+  const params: Params = { ...keys, change, overwrite, durability };
   if (since instanceof Date) params.since_ms = checkedMs("since", Math.max(since.getTime(), 0), 0);
   else if (since !== undefined) params.within_ms = checkedMs("since", since, 0, MAX_TTL_MS);
   const effect = "some keys may have been restored";

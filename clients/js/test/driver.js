@@ -182,17 +182,18 @@ async function execute(on, { op, key, value, ...options }) {
     case "empty_trash":
       return on[camelCase(op)](options);
     case "trash":
-      return (await on.trash(key, options).toArray()).map(({ key, value, loss, removerName }) => ({
+      return (await on.trash(key, options).toArray()).map(({ key, value, loss, change, removerName }) => ({
         key,
         value,
         loss,
+        change,
         removerName,
       }));
     case "undo":
     case "undo_prefix": {
       const { sinceMs, withinMs, ...others } = options;
       const since = sinceMs ? new Date(sinceMs) : withinMs;
-      return op === "undo" ? on.undo(key, { since, ...others }) : on.undoPrefix(key, since, others);
+      return on[camelCase(op)](key, { since, ...others });
     }
     case "put_file":
       if (!stream) return uploadFile(on, key, path, rest);

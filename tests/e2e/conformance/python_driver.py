@@ -192,7 +192,8 @@ async def execute(op: str, on: Any, given: dict[str, Any]) -> Any:
         case "trash":
             entries = await collect(on.trash(given.pop("key"), **given))
             return [
-                {name: getattr(lost, name) for name in ("key", "value", "loss", "remover_name")} for lost in entries
+                {name: getattr(lost, name) for name in ("key", "value", "loss", "change", "remover_name")}
+                for lost in entries
             ]
         case "undo" | "undo_prefix":
             since = datetime.fromtimestamp(given.pop("since"), UTC) if "since" in given else given.pop("within", None)

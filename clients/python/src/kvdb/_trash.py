@@ -22,6 +22,8 @@ class LostValue:
         loss: `deleted`, `replaced`, or `expiring` if a touch gave the value an expiry.
         lost_ms: When the server lost it, in Unix ms by its own clock.
         remover: The peer id of the node that removed it, if the server knows that.
+        change: The id of the write that removed it, which all values of one batch share. Among the ids of one server,
+            the greater text is the later change.
     """
 
     key: str
@@ -31,6 +33,7 @@ class LostValue:
     lost_ms: int
     remover: str | None
     remover_name: str | None
+    change: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +63,7 @@ class Undone:
 
 def parse_trash(_: Headers, body: bytes) -> tuple[list[LostValue], str | None]:
     def decode(record: Any) -> LostValue:
-        fields = {name: record[name] for name in ("key", "dot", "loss", "lost_ms", "remover", "remover_name")}
+        fields = {name: record[name] for name in ("key", "dot", "loss", "lost_ms", "remover", "remover_name", "change")}
         return LostValue(value=decode_value(record) if "value" in record else None, **fields)
 
     page = json.loads(body)
@@ -73,7 +76,12 @@ def parse_undone(_: Headers, body: bytes) -> tuple[Undone, str | None]:
     return Undone(page["restored"], page["unchanged"], skipped, page["other_values"], page["incomplete"]), page["next"]
 
 
-def since_params(since: datetime | Duration) -> dict[str, int]:
+def selection(since: datetime | Duration | None, change: str | None) -> dict[str, int | str | None]:
+    """The parameters that say which losses an undo takes."""
+    if since is None:
+        return {"change": change}
+    if change is not None:
+        raise ValueError("since and change are mutually exclusive")
     if isinstance(since, datetime):
         return {"since_ms": max(math.floor(since.timestamp() * 1000), 0)}
     return {"within_ms": math.ceil(seconds("since", since, 0, MAX_TTL) * 1000)}
@@ -102,22 +110,35 @@ class Trash:
         key: str,
         *,
         since: datetime | Duration | None = None,
+        change: str | None = None,
         overwrite: bool = False,
         durability: str | None = None,
     ) -> Undone:
-        """Puts back the last value that a key has lost, or the first since a time; see `undo_prefix`."""
-        params = {"key": checked_key(key), **({} if since is None else since_params(since))}
+        """Puts back the last value that a key has lost, or the one that `since` or `change` selects; see `undo_prefix`."""
+        params = {"key": checked_key(key), **selection(since, change)}
         return await self._undo({**params, "overwrite": overwrite or None, "durability": durability})
 
     async def undo_prefix(
-        self, prefix: str, since: datetime | Duration, *, overwrite: bool = False, durability: str | None = None
+        self,
+        prefix: str,
+        since: datetime | Duration | None = None,
+        *,
+        change: str | None = None,
+        overwrite: bool = False,
+        durability: str | None = None,
     ) -> Undone:
-        """Puts back the first value that each key below a prefix has lost since a time. It deletes no key.
+        """Puts back the values that the keys below a prefix have lost since a time, or in one change. It deletes no key.
 
-        `since` is a `datetime`, or a duration before the server's time. A key that has a value now is skipped, unless
-        `overwrite` is set. The call is not atomic, so repeat it with the same `datetime` after a failure.
+        `since` is a `datetime`, or a duration before the server's time, and selects each key's first loss after that.
+        `change` is that of a `LostValue`, and selects exactly the values that this write removed. Up to 1,000 keys or
+        1 MiB return in one atomic batch.
+
+        A key that has a value now is skipped, unless `overwrite` is set. The call as a whole is not atomic, so repeat it
+        with the same `datetime` or `change` after a failure.
         """
-        params = {"prefix": checked_key(prefix), **since_params(since)}
+        if since is None and change is None:
+            raise ValueError("give either since or change")
+        params = {"prefix": checked_key(prefix), **selection(since, change)}
         return await self._undo({**params, "overwrite": overwrite or None, "durability": durability})
 
     async def empty_trash(self) -> int:

@@ -26,7 +26,7 @@ type request struct {
 	Value                                 []byte
 	Path                                  string
 	Stream                                bool
-	Version                               *string
+	Version, Change                       *string
 	Ticket, Peer                          string
 	Merge, Force, Overwrite, Owned        bool
 	Ops, Unawaited                        []request
@@ -164,6 +164,7 @@ func (r request) options() (options []kvdb.Option) {
 	flag(r.Limit > 0, kvdb.Limit(r.Limit))
 	text(r.At, kvdb.At)
 	text(r.Version, kvdb.Version)
+	text(r.Change, kvdb.Change)
 	text(r.After, kvdb.After)
 	if r.Op == "scan" {
 		text(r.Start, kvdb.Start)
@@ -425,7 +426,7 @@ func (r request) onClient(db *kvdb.Client) (any, error) {
 			if err != nil {
 				return nil, err
 			}
-			entries = append(entries, object{"key": lost.Key, "value": lost.Value, "loss": lost.Loss, "remover_name": orNull(lost.RemoverName)})
+			entries = append(entries, object{"key": lost.Key, "value": lost.Value, "loss": lost.Loss, "change": lost.Change, "remover_name": orNull(lost.RemoverName)})
 		}
 		return entries, nil
 	case "undo":
