@@ -3,7 +3,7 @@
 from playwright.sync_api import Page, expect
 
 from cluster import ADMIN_TOKEN, Cluster, Node, wait_until
-from console import button, confirm, entries, get_file, group, link, put_file, sign_in, visit
+from console import button, confirm, entries, get_file, group, link, put_file, region, sign_in, visit
 
 
 def test_key_that_another_device_deleted_is_restored_on_both(page: Page, cluster: Cluster) -> None:
@@ -86,6 +86,42 @@ def test_undo_covers_a_whole_folder_and_replaces_edits_only_with_consent(page: P
     wait_until(lambda: laptop.get("/notes/0007").content == b"old")
 
 
+def test_undo_of_a_whole_change_restores_its_batch_and_nothing_else(page: Page, cluster: Cluster) -> None:
+    def contents() -> list[str | None]:
+        return [response.text if response.ok else None for response in map(laptop.get, keys)]
+
+    def undo_change_of(key: str) -> None:
+        visit(page, laptop, view="trash", key=key)
+        button(region(page, key), "Undo whole change").click()
+        expect(page.get_by_role("dialog")).to_contain_text(key)
+        button(page, "Undo").click()
+
+    laptop = cluster.peer("laptop")
+    keys = ["/todo/<b>title", "/index/todo", "/edited", "/earlier", "/later"]
+    laptop.json("POST", "batch", json={"ops": [{"put": key, "value": "old"} for key in keys]})
+    laptop.json("DELETE", "keys/earlier")
+    ops = [{"delete": keys[0]}, {"delete": keys[1]}, {"put": "/edited", "value": "new"}]
+    laptop.json("POST", "batch", json={"ops": ops})
+    laptop.json("DELETE", "keys/later")
+    undo_change_of(keys[0])
+    expect(page.get_by_text("Restored 2 items")).to_contain_text("/edited (it has other content now)")
+    assert contents() == ["old", "old", "new", None, None]
+    undo_change_of("/edited")
+    expect(page.get_by_text("Restored 1 item.")).to_be_visible()
+    assert contents() == ["old", "old", "old", None, None]
+
+
+def test_undo_of_a_whole_change_restores_a_whole_file(page: Page, cluster: Cluster) -> None:
+    laptop = cluster.peer("laptop")
+    put_file(laptop, "/film", b"f" * 2**21)
+    laptop.json("DELETE", "files/film")
+    visit(page, laptop, view="trash", key="/film", kind="file")
+    button(page, "Undo whole change").click()
+    button(page, "Undo").click()
+    expect(page.get_by_text("Restored 1 item.")).to_be_visible()
+    assert get_file(laptop, "/film") == b"f" * 2**21
+
+
 def test_read_only_subscriber_sees_its_trash_but_cannot_restore(page: Page, cluster: Cluster) -> None:
     laptop, phone = group(cluster, "laptop", "phone")
     laptop.put("/todo", b"milk")
@@ -93,7 +129,9 @@ def test_read_only_subscriber_sees_its_trash_but_cannot_restore(page: Page, clus
     laptop.cli("subscribers", "default", "--read-only", "phone")
     laptop.json("DELETE", "keys/todo")
     visit(page, phone, view="trash", key="/todo")
-    expect(page.get_by_role("button", disabled=True)).to_have_text(["Undo recent changes", "Restore"])
+    expect(page.get_by_role("button", disabled=True)).to_have_text(
+        ["Undo recent changes", "Undo whole change", "Restore"]
+    )
 
 
 def test_trash_is_offered_only_if_it_exists_and_the_token_may_read_it(page: Page, cluster: Cluster, node: Node) -> None:

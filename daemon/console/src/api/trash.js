@@ -11,7 +11,7 @@ const MAX_NAMED_KEYS = 10;
 
 /**
  * @typedef {{key: string, dot: string, length: number, loss: string, lost_ms: number, remover: string | null,
- *   remover_name: string | null, value?: string, encoding?: string}} Loss
+ *   remover_name: string | null, change: string, value?: string, encoding?: string}} Loss
  * @typedef {{key: string, reason: string}} Skipped
  * @typedef {{restored: number, unchanged: number, skipped: Skipped[], other_values: string[], incomplete: boolean,
  *   next: string | null}} UndoPage

@@ -18,7 +18,7 @@ import { decode, isEqual } from "../../lib/bytes.js";
 import { h } from "../../lib/dom.js";
 import { date, printable } from "../../lib/format.js";
 import { folderOf } from "../../lib/paths.js";
-import { SKIP_REASONS } from "./undo.js";
+import { openUndoOfChange, SKIP_REASONS } from "./undo.js";
 
 const MAX_SHOWN_VERSIONS = 10;
 
@@ -54,19 +54,28 @@ const panel = (session, loss, actions, preview = []) =>
     preview,
   );
 
+/** @type {(context: Context, loss: Loss, readOnly: boolean) => Child} */
+function undoChangeButton({ session, database }, loss, readOnly) {
+  const open = () => openUndoOfChange(database, session.root, loss, whatHappened(loss, session));
+  return session.canWrite && button("Undo whole change", open, undefined, readOnly);
+}
+
 /** @type {Loader} */
-async function lostValues({ session, database, signal }, key, readOnly) {
+async function lostValues(context, key, readOnly) {
+  const { session, database, signal } = context;
   const [{ losses, next }, current] = await Promise.all([
     listTrash(database, { key }, signal),
     database.versions(key, signal),
   ]);
   const panels = losses.slice(0, MAX_SHOWN_VERSIONS).map((loss) => {
-    if (loss.value === undefined) return panel(session, loss, [muted("The trash no longer has its content.")]);
+    const undoChange = undoChangeButton(context, loss, readOnly);
+    if (loss.value === undefined)
+      return panel(session, loss, [muted("The trash no longer has its content."), undoChange]);
     const bytes = decode(loss.value, loss.encoding ?? "utf8");
     const isCurrent = current[0]?.expires_ms === null && isEqual(current[0].bytes, bytes);
     const restore =
       session.canWrite && button("Restore", () => restoreValue(database, key, bytes, current), "primary", readOnly);
-    const actions = [downloadButton(key, bytes), isCurrent ? badge("ok", "same as now") : restore];
+    const actions = [downloadButton(key, bytes), undoChange, isCurrent ? badge("ok", "same as now") : restore];
     return panel(session, loss, actions, valuePreview(bytes, `${loss.dot} ${key}`));
   });
   return { panels, exists: current.length > 0, hasMore: next !== null || losses.length > panels.length };
@@ -89,7 +98,8 @@ function restoreValue(database, key, bytes, current) {
 }
 
 /** @type {Loader} */
-async function lostFiles({ session, database, signal }, key, readOnly) {
+async function lostFiles(context, key, readOnly) {
+  const { session, database, signal } = context;
   const [{ losses, next }, current] = await Promise.all([
     listTrash(database, { prefix: key, keys_only: true }, signal),
     findFile(database, key, signal),
@@ -99,7 +109,8 @@ async function lostFiles({ session, database, signal }, key, readOnly) {
   const panels = heads.slice(0, MAX_SHOWN_VERSIONS).map((loss) => {
     const warning = exists ? [h("p", {}, "This replaces the current file, which goes to the trash.")] : undefined;
     const start = () => restore(key, () => undoFile(database, loss, exists), warning);
-    return panel(session, loss, [session.canWrite && button("Restore", start, "primary", readOnly)]);
+    const restoreButton = session.canWrite && button("Restore", start, "primary", readOnly);
+    return panel(session, loss, [undoChangeButton(context, loss, readOnly), restoreButton]);
   });
   return { panels, exists, hasMore: next !== null || heads.length > panels.length };
 }

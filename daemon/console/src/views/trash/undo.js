@@ -1,6 +1,9 @@
-// Puts back all that a folder has lost in a recent period.
+// Puts back all that a folder has lost in a recent period, or in one change.
 
 /** @import { Database } from "../../api/database.js" */
+/** @import { Loss } from "../../api/trash.js" */
+/** @import { Child } from "../../lib/dom.js" */
+import { partOf } from "../../api/files.js";
 import { undo } from "../../api/trash.js";
 import { openDialog } from "../../components/dialog.js";
 import { lastingToast, toast } from "../../components/feedback.js";
@@ -37,16 +40,35 @@ export function openUndo(database, root) {
     action: h("button", { class: "primary" }, "Undo"),
     async submit() {
       const within_ms = count.valueAsNumber * Number(unit.value);
-      report(await undo(database, { prefix: asFolder(folder.value), within_ms, overwrite: overwrite.checked }));
+      const query = { prefix: asFolder(folder.value), within_ms, overwrite: overwrite.checked };
+      report(await undo(database, query), "that folder and period");
     },
   });
 }
 
-/** @param {Awaited<ReturnType<typeof undo>>} result */
-function report({ restored, unchanged, skipped, named, withOthers, incomplete }) {
+/** @type {(database: Database, root: string, loss: Loss, description: Child[]) => void} */
+export function openUndoOfChange(database, root, loss, description) {
+  // Otherwise the undo would skip the very key that the user has selected.
+  const overwrite = h("input", { type: "checkbox", checked: loss.loss !== "deleted" });
+  openDialog({
+    title: "Undo the whole change",
+    body: [
+      h("p", {}, h("code", {}, printable(partOf(loss.key)?.file ?? loss.key)), h("br"), muted(description)),
+      h("p", {}, "All that this change deleted comes back on all devices. What it added stays."),
+      checkField(overwrite, "Also undo edits, which replaces the current content"),
+    ],
+    action: h("button", { class: "primary" }, "Undo"),
+    async submit() {
+      report(await undo(database, { prefix: root, change: loss.change, overwrite: overwrite.checked }), "that change");
+    },
+  });
+}
+
+/** @type {(result: Awaited<ReturnType<typeof undo>>, selection: string) => void} */
+function report({ restored, unchanged, skipped, named, withOthers, incomplete }, selection) {
   if (restored + unchanged + skipped === 0) {
     const gap = incomplete ? " It may lack changes of that time, so also try another device." : "";
-    throw new Error(`The trash has nothing from that folder and period.${gap}`);
+    throw new Error(`The trash has nothing from ${selection}.${gap}`);
   }
   const names = named.map(({ key, reason }) => `${printable(key)} (${SKIP_REASONS[reason] ?? reason})`);
   const warnings = [
