@@ -119,6 +119,8 @@ def user(users: list[User], request: pytest.FixtureRequest) -> User:
 
 
 with_leases = pytest.mark.parametrize("user", [name for name in LANGUAGES if name != "javascript"], indirect=True)
+# A Rust client has no `close`, and lives until it is dropped.
+with_close = pytest.mark.parametrize("user", ["python", "asyncio", "go", "javascript"], indirect=True)
 
 
 def lessees(users: list[User]) -> list[User]:
@@ -2046,7 +2048,7 @@ def test_closing_a_registration_deletes_only_its_own_value(user: User) -> None:
     assert user.stored() is None
 
 
-@pytest.mark.parametrize("user", ["python", "asyncio", "go", "javascript"], indirect=True)
+@with_close
 def test_derived_client_uses_another_database_and_closes_with_the_original(user: User, cluster: Cluster) -> None:
     node = cluster.standalone(ADMIN_TOKEN)
     node.json("PUT", "/v1/databases/other")
@@ -2057,9 +2059,6 @@ def test_derived_client_uses_another_database_and_closes_with_the_original(user:
     assert node.request("GET", "/v1/databases/other/keys/key").content == b"other"
     assert original("get", "/key") is None
     assert_refused(original("database", database="absent").fails("get", "/key"), "database_not_found")
-    # A handle of the Rust client has no `close`, and lives until it is dropped.
-    if user.is_rust:
-        return
     assert "database name" in original.fails("database", database="../other").message
 
     nested = second("database", database="default")
@@ -2079,6 +2078,7 @@ def test_derived_client_uses_another_database_and_closes_with_the_original(user:
         assert "closed" in db.fails("get", "/key").message
 
 
+@with_close
 def test_closing_a_client_ends_everything_but_leaves_its_keys(user: User) -> None:
     db = user.connect()
     watch, local = db("watch", user.key("none"), start="now"), db("local_map", user.prefix)
