@@ -1104,7 +1104,7 @@ def test_retries_share_one_deadline(users: list[User], cluster: Cluster) -> None
 
 def start_peer(cluster: Cluster, name: str) -> Node:
     node = cluster.add(ADMIN_TOKEN)
-    node.flags += ["--name", name]
+    node.flags += ["--name", name, "--p2p-mdns", "false"]
     node.start(command="peer")
     return node
 
