@@ -758,3 +758,13 @@ fn rebase_arrives_whole_on_every_node() {
         assert_eq!(shop.siblings(&key("/in/closed".into())), 1);
     }
 }
+
+#[test]
+fn rebase_releases_the_view_of_its_download() {
+    let mut shop = Shop::with_obstacle();
+    shop.finish_rebases();
+    shop.fleet.run(5 * SECOND);
+    for member in 0..MEMBERS {
+        assert!(shop.fleet.world.process(member).unwrap().views.is_empty());
+    }
+}

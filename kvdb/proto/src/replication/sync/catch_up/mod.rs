@@ -544,6 +544,11 @@ impl SyncMachine {
             let finish = MirrorStep::Finish(head, MAX_IN_PLACE_BYTES);
             self.catch_up.stage(database, attempt, finish);
             self.snapshots.begin_join(database, peer, head.id);
+            // A rebase has no sessions when its join ends, and so could not release the view then. The view would stay open, and
+            // later rebases would get it although it is out of date.
+            if self.is_rebasing(&database) && self.session_id(&peer, &database).is_some() {
+                self.end_view(peer, database, head.id);
+            }
             return self.admit_fetches(peer);
         }
         if let Some(splits) = fetch.pass.as_mut().and_then(Pass::next_survey) {
