@@ -199,8 +199,37 @@ fn peer_that_was_off_undoes_one_batch_and_keeps_the_edits_around_it() {
 
     assert!(fails(&b, &undo[..undo.len() - 1], 2).contains("whole `change`"));
     fails(&b, &format!("{undo} --since 1h"), 2);
-    let unknown = "undo -r /n --change 000000000001-000000000001";
+    let unknown = "undo -r /n --change 00000000001-0000000001-0001";
     assert!(fails(&b, unknown, 1).contains("other changes"));
+}
+
+#[test]
+fn concurrent_deletes_are_separate_changes_on_every_peer() {
+    const KEYS: u64 = 200;
+    let [a, b] = pair();
+    let expected = values(KEYS);
+    write(&a, &expected, 100);
+    let deletes = expected.keys().map(|key| Op::Delete(key.parse().unwrap()));
+    let deletes: Vec<_> = deletes.collect();
+    std::thread::scope(|scope| {
+        for part in deletes.chunks(20) {
+            let database = notes(&a);
+            scope.spawn(move || {
+                for batch in part.chunks(2) {
+                    database.batch(batch, &WriteOptions::default()).unwrap();
+                }
+            });
+        }
+    });
+    run(&a, "wait --wait 1m");
+    for node in [&a, &b] {
+        let mut sizes = BTreeMap::<String, u64>::new();
+        for entry in lost(node, "/n") {
+            *sizes.entry(entry.change).or_default() += 1;
+        }
+        assert_eq!(sizes.len() as u64, KEYS / 2);
+        assert!(sizes.values().all(|size| *size == 2));
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

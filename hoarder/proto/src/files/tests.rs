@@ -86,6 +86,7 @@ impl FileStore for Memory {
                 remover: None,
                 lost_at: WallTime(state.revision),
                 revision: state.revision,
+                request: 0,
                 queue: Queue::ALL[0],
             }));
             if let Some(value) = op.action.value() {

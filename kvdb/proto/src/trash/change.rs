@@ -7,24 +7,23 @@ use crdt::WallTime;
 
 use super::TrashedValue;
 
-/// The hex digits of each part. A fixed width makes the texts sort as the ids do.
-const DIGITS: usize = 12;
-
-/// Identifies the batch in which a node lost some values. Writes that a node committed together are one change.
+/// Identifies the batch in which a node lost some values. Concurrent writes without request ids can be one change.
 ///
 /// An id is valid only on that node. A later change has a greater id, by the node's clock, and also a greater text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ChangeId {
     pub(super) lost_at: WallTime,
-    pub(super) revision: u64,
+    revision: u64,
+    request: u16,
 }
 
 impl fmt::Display for ChangeId {
+    /// The fixed widths make the texts sort as the ids do.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{:0DIGITS$x}-{:0DIGITS$x}",
-            self.lost_at.0, self.revision
+            "{:011x}-{:010x}-{:04x}",
+            self.lost_at.0, self.revision, self.request
         )
     }
 }
@@ -33,16 +32,17 @@ impl FromStr for ChangeId {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let number = |part: &str| {
-            let is_whole = part.len() >= DIGITS && part.bytes().all(|it| it.is_ascii_hexdigit());
-            u64::from_str_radix(part, 16).ok().filter(|_| is_whole)
-        };
-        let id = text.split_once('-').and_then(|(time, revision)| {
+        let mut parts = text.split('-');
+        let mut number = || u64::from_str_radix(parts.next()?, 16).ok();
+        let mut parse = || {
             Some(Self {
-                lost_at: WallTime(number(time)?),
-                revision: number(revision)?,
+                lost_at: WallTime(number()?),
+                revision: number()?,
+                request: number()?.try_into().ok()?,
             })
-        });
+        };
+        // A text that was cut short must not name another change.
+        let id = parse().filter(|id| id.to_string() == text);
         id.ok_or("expected the whole `change` of an entry in this node's trash")
     }
 }
@@ -53,6 +53,7 @@ impl TrashedValue {
         ChangeId {
             lost_at: self.lost_at,
             revision: self.revision,
+            request: self.request,
         }
     }
 }

@@ -2,7 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use crdt::{Block, Change, Dot, Key, Op, Row, Sibling, SnapshotWrite, Stamp, WallTime, WriteSet};
+use crdt::internal::updates_id;
+use crdt::{
+    Answer, Block, Change, Dot, Key, Op, Row, Sibling, SnapshotWrite, Stamp, WallTime, WriteSet,
+};
 
 use super::{LossKind, Queue, TrashedValue};
 
@@ -21,9 +24,21 @@ struct MergedOp<'a> {
     revision: u64,
     block: &'a Block,
     op: &'a Op,
+    /// The op's index in the block.
+    index: usize,
 }
 
 impl MergedOp<'_> {
+    /// See [`TrashedValue::request`].
+    fn request(&self) -> u16 {
+        let has_op = |answer: &Answer| {
+            u32::try_from(self.index).is_ok_and(|index| answer.ops.binary_search(&index).is_ok())
+                && answer.request != updates_id(self.block.dot())
+        };
+        let position = self.block.answers().iter().position(has_op);
+        position.map_or(0, |at| u16::try_from(at + 1).unwrap_or(0))
+    }
+
     /// How the op loses the value that was put at `dot`, if it does.
     fn loses(&self, dot: Dot) -> Option<LossKind> {
         let own = self.block.dot();
@@ -64,6 +79,7 @@ impl TrashedValue {
             remover: None,
             lost_at: time.at,
             revision: time.revision,
+            request: 0,
             queue: Queue::of(kind, time.at.0.saturating_sub(sibling.stamp.unix_ms())),
         }
     }
@@ -76,6 +92,7 @@ impl TrashedValue {
             self.kind = kind;
             self.remover = Some(op.block.author().public_key);
             self.revision = op.revision;
+            self.request = op.request();
             self.queue = Queue::of(kind, lifetime_ms(self.stamp, op.block.stamp()));
         }
     }
@@ -169,10 +186,12 @@ fn attribute_all(set: &WriteSet, lost: &mut [TrashedValue]) {
 
 fn merged_ops(set: &WriteSet) -> impl Iterator<Item = MergedOp<'_>> {
     set.blocks.iter().flat_map(|(revision, block)| {
-        block.ops().iter().map(move |op| MergedOp {
+        let ops = block.ops().iter().enumerate();
+        ops.map(move |(index, op)| MergedOp {
             revision: *revision,
             block,
             op,
+            index,
         })
     })
 }
@@ -203,6 +222,7 @@ fn put_and_lost(set: &WriteSet, time: LossTime) -> impl Iterator<Item = TrashedV
             remover: None,
             lost_at: time.at,
             revision: time.revision,
+            request: 0,
             queue: Queue::of(kind, 0),
         })
     })

@@ -60,6 +60,8 @@ pub struct TrashedValue {
     pub lost_at: WallTime,
     /// The log revision at which it did.
     pub revision: u64,
+    /// Which request of that revision's block removed it, counted from 1; 0 if that is unknown. Concurrent writes can share a block.
+    pub request: u16,
     /// Decides how early it is evicted.
     pub queue: Queue,
 }

@@ -144,7 +144,11 @@ impl TrashedValue {
             .u64(self.stamp.0)
             .u32(self.len);
         match &self.remover {
-            Some(remover) => record.put(&[1]).put(remover),
+            Some(remover) if self.request == 0 => record.put(&[1]).put(remover),
+            Some(remover) => record
+                .put(&[2])
+                .put(remover)
+                .put(&self.request.to_be_bytes()),
             None => record.put(&[0]),
         };
         if let Some(value) = self.value.as_ref().filter(|_| !is_apart(self.len)) {
@@ -173,9 +177,10 @@ impl TrashedValue {
         let revision = reader.u64()?;
         let stamp = Stamp(reader.u64()?);
         let len = reader.u32()?;
-        let remover = match reader.u8()? {
-            0 => None,
-            1 => Some(reader.array()?),
+        let (remover, request) = match reader.u8()? {
+            0 => (None, 0),
+            1 => (Some(reader.array()?), 0),
+            2 => (Some(reader.array()?), u16::from_be_bytes(reader.array()?)),
             _ => return Err(unknown),
         };
         let value = if is_apart(len) {
@@ -194,6 +199,7 @@ impl TrashedValue {
             remover,
             lost_at,
             revision,
+            request,
             queue,
         })
     }

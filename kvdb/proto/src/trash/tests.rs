@@ -19,6 +19,7 @@ fn lost(revision: u64, stamp: u64, queue: Queue, len: u32) -> TrashedValue {
         remover: Some([2; 32]),
         lost_at: WallTime(1_000 * revision),
         revision,
+        request: 0,
         queue,
     }
 }
@@ -71,7 +72,7 @@ fn change_ids_sort_as_text_and_parse_only_whole() {
     let ids = [9, 10, 16, 4_096].map(|revision| lost(revision, 1, Queue::LongLived, 1).change());
     let texts = ids.map(|id| id.to_string());
     assert!(ids.is_sorted() && texts.is_sorted());
-    assert_eq!(texts[0], "000000002328-000000000009");
+    assert_eq!(texts[0], "00000002328-0000000009-0000");
     for (id, text) in ids.iter().zip(&texts) {
         assert_eq!(text.parse(), Ok(*id));
         for end in 0..text.len() {
@@ -101,6 +102,15 @@ fn entry_has_a_fixed_form_and_every_truncation_of_it_is_refused() {
     assert_eq!(TrashedValue::decode(&key, record), Ok(entry.clone()));
     assert!((0..record.len()).all(|len| TrashedValue::decode(&key, &record[..len]).is_err()));
     assert!((0..key.len() - 1).all(|len| TrashedValue::decode(&key[..len], record).is_err()));
+    entry.request = 0x0102;
+    let mut record = Writer::default();
+    entry.encode(&mut record);
+    let end = format!("02{}01026869", "02".repeat(32));
+    assert!(hex::encode(record.bytes()).ends_with(&end));
+    assert_eq!(
+        TrashedValue::decode(&key, record.bytes()),
+        Ok(entry.clone())
+    );
     let queued = QueuedEntry::decode(&TrashKeys(7).queued(&entry)).unwrap();
     assert_eq!(
         (queued.lost_at, queued.dot, queued.key),
