@@ -3,6 +3,9 @@
 //! **The rule.** Two siblings with equal values whose blocks apply the same request are two
 //! attempts of that request. The request's record may not identify them, because a rebase without
 //! history reissues a request without listing its ops.
+//!
+//! Reissued add-only values are exempt, as their originals are. A replica that deleted the fleet's
+//! value would no longer see that its own collides, and so would never rebase.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,6 +35,7 @@ pub(super) fn find<'a, V: View>(
             let recorded = twins.iter().filter(|it| it.record.dot == rank.dot);
             restrict(possible_keys(block, recorded.map(|it| it.ops), all));
         }
+        equal.retain(|key| all.speaks_for(block.dot(), key) && all.speaks_for(rank.dot, key));
         for key in equal {
             let [a, b] = [Rank::of_block(block), rank].map(|rank| Rank {
                 dot: all.original(key, rank.dot),

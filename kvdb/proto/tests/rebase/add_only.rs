@@ -405,3 +405,26 @@ fn retry_after_a_rebase_does_not_return_an_archived_receipt() {
         assert_eq!(till.granted(1, &sale), Ok(OpOutcome::Repeated));
     }
 }
+
+#[test]
+fn till_rebases_again_if_another_has_delivered_its_retried_receipt() {
+    for seed in 0..20 {
+        let [mut holder, _, mut first, mut second, _] = nodes(seed);
+        let sale = [("/receipts/1", put("paid"))];
+        for till in [&mut first, &mut second] {
+            till.granted(1, &sale).unwrap();
+            assert_eq!(till.rebase(&holder, GRANT), []);
+        }
+        holder.judge_all(&first, GRANT);
+        holder.judge_all(&second, GRANT);
+        second.pull(&holder);
+        let is_permitted = |block: &Block| scope(GRANT).permits(block);
+        assert!(second.blocks().iter().all(is_permitted), "seed {seed}");
+        assert_eq!(second.obstacles(&holder).len(), 1, "seed {seed}");
+
+        assert_eq!(second.rebase(&holder, GRANT), []);
+        holder.judge_all(&second, GRANT);
+        assert_eq!(holder.replica.vv(), second.replica.vv());
+        assert_eq!(holder.values(), ["paid"]);
+    }
+}
