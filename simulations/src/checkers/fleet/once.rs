@@ -1,10 +1,11 @@
-//! A holder that knows a request's outcome responds to retries with it. A request has one outcome, with five exceptions:
+//! A holder that knows a request's outcome responds to retries with it. A request has one outcome, with six exceptions:
 //!
 //! - It skips the quorum check: the retry of a local write, or of one below the write quorum, can overtake its block.
 //! - It reached two runs of an engine without agreement, and a fault came before its confirmation.
 //! - One outcome is its plain attempt and the other is agreed, it has a fence, and a fault came before its confirmation.
 //! - It is a batch that a member of 0.5.0 or 0.6.0 sent to an engine, and that an upgraded member has retried by agreement after a fault.
 //! - Two edge replicas were each asked for it. A rebase also repeats a request, with the same outcome under another dot.
+//! - An edge replica's rebase set its whole block aside, and the replica was asked for it again under a wider grant.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -299,6 +300,17 @@ impl Check for Once {
             let [one, other] = [one, other].map(|it| it.author().public_key);
             one != other && edges.contains(&one) && edges.contains(&other)
         };
+        let is_set_aside = |block: &Block| {
+            let own = model.blocks.values().filter(|other| {
+                other.database() == block.database()
+                    && other.author().public_key == block.author().public_key
+            });
+            own.filter_map(Manifest::of).any(|manifest| {
+                !manifest.prefixes.is_empty()
+                    && manifest.originals().any(|it| it == (block.dot(), 1))
+                    && !block.ops().iter().any(|op| manifest.covers(&op.key))
+            })
+        };
         let is_lost_at_edge = |block: &Block| {
             let dot = block.dot();
             let mut requests = block.answers().iter();
@@ -318,6 +330,8 @@ impl Check for Once {
                 if let Some(other) = answers.insert(answer.request, block)
                     && !self.may_repeat(&answer.request, [other.dot(), block.dot()], model)
                     && !(self.is_retried(&answer.request) && are_two_edges(block, other))
+                    && !(self.is_retried(&answer.request)
+                        && (is_set_aside(block) || is_set_aside(other)))
                 {
                     return Err(format!(
                         "{} and {} apply the same request",
