@@ -130,6 +130,7 @@ impl FileStore for CallerFiles {
     async fn write(&self, ops: Vec<Op>) -> Result<Option<Dot>, Problem> {
         self.caller.check_window()?;
         let batch = ops.into_iter().fold(Batch::new(), Batch::op);
+        let batch = self.service().kvdb.node().as_one_change(batch);
         let writer = self.writer();
         match Box::pin(writer.batch(batch, Ordering::Default)).await {
             Ok(receipt) => Ok(receipt.dot),

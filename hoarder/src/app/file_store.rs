@@ -59,6 +59,7 @@ impl FileStore for EmbeddedFiles {
 
     async fn write(&self, ops: Vec<Op>) -> Result<Option<Dot>, Error> {
         let batch = ops.into_iter().fold(Batch::new(), Batch::op);
+        let batch = self.database.kvdb.node().as_one_change(batch);
         Ok(self.database.batch(batch).await?.dot)
     }
 

@@ -12,6 +12,7 @@ use libp2p::PeerId;
 use thiserror::Error;
 
 use super::database::Database;
+use super::node::Node;
 use crate::batch::Batch;
 use crate::clock;
 use crate::maintenance::blocking;
@@ -135,7 +136,9 @@ impl Database {
         })
         .await?;
         *deletion = cursor;
-        Ok((!ops.is_empty()).then(|| Batch::from_write(Write::from_local(ops, None))))
+        let batch = (!ops.is_empty()).then(|| Batch::from_write(Write::from_local(ops, None)));
+        let node = Node(self.node().clone());
+        Ok(batch.map(|batch| node.as_one_change(batch)))
     }
 
     fn check_may_purge(&self) -> Result<(), DeleteError> {

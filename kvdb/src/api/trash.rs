@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crdt::Key;
+use crdt::{Key, RequestId};
 use kvdb_proto::ReadError;
 use kvdb_proto::error::read_error;
 use kvdb_proto::internal::trash::{TrashedValue, UndoChoice};
@@ -10,6 +10,8 @@ use kvdb_proto::purge::Selection;
 
 use super::database::Database;
 use super::node::Node;
+use crate::batch::Batch;
+use crate::clock::wall_time;
 use crate::maintenance::blocking;
 use crate::store::trash::{TrashPosition, TrashUsage, UndoValues};
 use crate::store::{RocksStore, StoreError};
@@ -23,6 +25,18 @@ impl Node {
         shards
             .iter()
             .any(|shard| shard.read(is_on).unwrap_or(false))
+    }
+
+    /// Gives a batch that the node makes for a caller a request id, if there is a trash. The trash needs that id to tell the batch from
+    /// concurrent writes.
+    #[doc(hidden, alias = "internal")]
+    pub fn as_one_change(&self, batch: Batch) -> Batch {
+        if !self.has_trash() {
+            return batch;
+        }
+        // Ids that begin with the time are cheaper to index than random ones.
+        let id = (u128::from(wall_time().0) * 1_000) << 64 | u128::from(rand::random::<u64>());
+        batch.request(RequestId(id.to_be_bytes()))
     }
 
     /// Turns the trash on, or turns it off and erases it. The choice lasts across restarts.

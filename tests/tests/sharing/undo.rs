@@ -232,6 +232,44 @@ fn concurrent_deletes_are_separate_changes_on_every_peer() {
     }
 }
 
+#[test]
+fn concurrent_deletes_of_prefixes_and_files_are_separate_changes() {
+    let [node] = peers();
+    run(&node, "db create notes");
+    let owners: Vec<_> = (0..40).map(|number| format!("/n/{number}")).collect();
+    let request = |method, route: String| {
+        let response = node.request(method, &format!("{NOTES}/{route}"), "v");
+        assert_eq!(response.unwrap().status / 100, 2, "{method} {route}");
+    };
+    for owner in &owners {
+        request("PUT", format!("keys{owner}/card/title"));
+        request("PUT", format!("files{owner}/photo"));
+    }
+    std::thread::scope(|scope| {
+        for part in owners.chunks(5) {
+            let database = notes(&node);
+            scope.spawn(move || {
+                let options = WriteOptions::default();
+                for owner in part {
+                    let card = hoarder::Prefix::parse(&format!("{owner}/card")).unwrap();
+                    database.delete_prefix(&card).unwrap();
+                    let photo = format!("{owner}/photo").parse().unwrap();
+                    database.delete_file(&photo, &options).unwrap();
+                }
+            });
+        }
+    });
+    let mut owner_of = BTreeMap::new();
+    for entry in lost(&node, "/n") {
+        let owner = entry.key.split('/').nth(2).unwrap().to_owned();
+        assert_eq!(
+            *owner_of.entry(entry.change).or_insert(owner.clone()),
+            owner
+        );
+    }
+    assert!(owner_of.len() >= 2 * owners.len());
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn library_undoes_a_change_of_several_pages_or_of_a_file() {
     let kvdb = Kvdb::temporary().trash(true).open().await.unwrap();
