@@ -164,7 +164,7 @@ test-windows: ## package the test build for Windows, or take PACKAGES=dist/windo
 	scripts/setup.sh --ci
 	scripts/setup.sh --windows
 	$(if $(BINARY),,cargo build --locked --bin kvdb)
-	$(WINDOWS_BUILD) $(if $(PACKAGES),--package kvdb-client,--bin kvdb) --example conformance
+	$(WINDOWS_BUILD) $(if $(PACKAGES),--package kvdb-client --features async,--bin kvdb) --example conformance
 	$(if $(PACKAGES),,DIST_COMPRESSION=1 scripts/dist.sh $(WINDOWS_OUTPUT)/debug/kvdb.exe $(TARGET)/windows/packages)
 	scripts/test-windows.sh "$(or $(PACKAGES),$(TARGET)/windows/packages)" "$(or $(BINARY),$(TARGET)/debug/kvdb)" \
 	  $(WINDOWS_OUTPUT)/debug/examples/conformance.exe $(ARGS)
