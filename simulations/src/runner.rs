@@ -121,7 +121,7 @@ fn run_world(world: &mut World, scenario: &Scenario) -> Option<Time> {
         if world.violation().is_some() {
             return None;
         }
-        if world.all_equal() && world.probe_fleet() {
+        if world.till_without_grant().is_none() && world.all_equal() && world.probe_fleet() {
             let equal_after = next.since(healed);
             let rested = next + Time::secs(scenario.rest_s);
             while world.step(rested) {}
@@ -143,6 +143,7 @@ fn run_world(world: &mut World, scenario: &Scenario) -> Option<Time> {
     // The equality checker reports the difference.
     world.finish();
     world.must_be_equal();
+    world.check_grants();
     None
 }
 

@@ -311,6 +311,18 @@ impl World {
         }
     }
 
+    /// The till whose copy the checks read, while its grant has not arrived. A fleet that has formed late may still be admitting it.
+    pub(crate) fn till_without_grant(&self) -> Option<NodeId> {
+        let till = self.fleet.directives.site.first().copied();
+        till.filter(|id| self.till_database(*id).is_none())
+    }
+
+    pub(crate) fn check_grants(&mut self) {
+        if let Some(id) = self.till_without_grant() {
+            self.note_violation(CHECK, Err(format!("n{id} never got its grant")));
+        }
+    }
+
     /// Once all copies are equal, compares one with what the tills have acknowledged.
     pub(crate) fn check_site(&mut self) {
         let Site {
@@ -321,8 +333,7 @@ impl World {
         } = &self.fleet.site;
         let copy = self.fleet.directives.site.first().copied();
         let Some((till, database)) = copy.and_then(|id| Some((id, self.till_database(id)?))) else {
-            let verdict = copy.map_or(Ok(()), |id| Err(format!("n{id} never got its grant")));
-            return self.note_violation(CHECK, verdict);
+            return self.check_grants();
         };
         let verdict = sales.iter().try_for_each(|sale| {
             let row = self.row(till, &database, &sale.key);
