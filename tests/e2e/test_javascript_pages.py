@@ -206,7 +206,7 @@ def test_notebook_keeps_concurrent_edits_undoes_and_shares_attachments(
     def visit(tab: Page, node: Node) -> None:
         (tmp_path / f"{node.directory.name}.html").write_text(html.replace("http://127.0.0.1:7070", node.url))
         # The page opens its map last.
-        with tab.expect_response("**/watch*"):
+        with tab.expect_response("**/v1/databases/*/watch*"):
             tab.goto(f"{site}/{node.directory.name}.html")
 
     def share(tab: Page) -> str:
