@@ -331,6 +331,7 @@ impl Check for Once {
                     && !self.may_repeat(&answer.request, [other.dot(), block.dot()], model)
                     && !(self.is_retried(&answer.request) && are_two_edges(block, other))
                     && !(self.is_retried(&answer.request)
+                        && !answer.ops.is_empty()
                         && (is_set_aside(block) || is_set_aside(other)))
                 {
                     return Err(format!(
