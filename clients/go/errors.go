@@ -84,6 +84,10 @@ func (e *Error) Error() string {
 	if inner := (*Error)(nil); errors.As(e.cause, &inner) {
 		text = strings.Replace(text, inner.Error(), strings.TrimPrefix(inner.Error(), "kvdb: "), 1)
 	}
+	// A server speaks only for the attempt that it has refused.
+	if e.Outcome == MaybeWritten {
+		text = strings.Replace(text, "; nothing was written", "", 1)
+	}
 	return "kvdb: " + text
 }
 

@@ -754,6 +754,17 @@ def test_unanswered_write_is_maybe_written_and_can_be_repeated(user: User) -> No
     assert user.stored() == b"second"
 
 
+def test_refusal_after_an_unanswered_attempt_does_not_say_that_nothing_was_written(user: User) -> None:
+    admin, key = user.fleet.admin, user.key()
+    with Proxy(admin, then="lose_response") as silent, Proxy(admin, then="not_ready") as refusing:
+        refused = user.connect([refusing.url], retry_ms=0).fails("put", key, b"never")
+        doubtful = user.connect([silent.url, refusing.url], retry_ms=0).fails("put", key, b"maybe")
+    assert "paused; nothing was written" in refused.message
+    assert "paused" in doubtful.message
+    assert "may have been written" in doubtful.message
+    assert "nothing was written" not in doubtful.message
+
+
 def test_each_of_many_writes_has_its_own_retries_and_outcome(user: User) -> None:
     def refusal(code: str, status: int) -> dict[str, Any]:
         problem = {"type": "", "title": "", "detail": "", "outcome": "not_written", "retry": status == 429}

@@ -127,7 +127,8 @@ export function conclude(last: KvdbError, request: string | null = null, isUnkno
   if (request !== null && isUnknown && !last.final) {
     // Any other refusal says nothing about an earlier attempt that is still in transit.
     const doubt = outcome === "written" ? "" : `; request ${request} may have been written`;
-    return new MaybeWritten(message + doubt, { code, outcome, retry, request });
+    const cause = message.replace("; nothing was written", "");
+    return new MaybeWritten(cause + doubt, { code, outcome, retry, request });
   }
   if (last instanceof ConditionFailed) return Object.assign(last, { request });
   return new KvdbError(message, { code, retry, request, reason });

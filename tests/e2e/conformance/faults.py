@@ -166,7 +166,7 @@ class ProxyHandler(BaseHTTPRequestHandler):
         if action == "redirect":
             return self.respond(308, {"location": proxy.url}, b"")
         if action == "not_ready":
-            return self.refuse(503, action, "paused")
+            return self.refuse(503, action, "paused; nothing was written")
         if action == "hang":
             proxy.closed.wait()
             return None

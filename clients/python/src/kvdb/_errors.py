@@ -137,7 +137,8 @@ def final(last: Error, request: str | None, unknown: bool) -> Error:
         return written
     if unknown and not last.final:
         # Any other refusal says nothing about an earlier attempt that is still in transit.
-        message = f"{last}; request {request} may have been written"
+        cause = str(last).replace("; nothing was written", "")
+        message = f"{cause}; request {request} may have been written"
         return MaybeWritten(message, last.code, "maybe_written", last.retry, request)
     if isinstance(last, ConditionFailed):
         last.request = request
