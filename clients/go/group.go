@@ -200,7 +200,7 @@ func (c *Client) catchUp(ctx context.Context, status Subscription) (Subscription
 			cause := fmt.Errorf("this node was removed from the group of %s; get a new ticket, or found a new group with NewGroup", name)
 			return Subscription{}, &Error{Code: "forbidden", Reason: "removed", Outcome: NotWritten, cause: cause}
 		case status.State == "paused" || status.State == "left":
-			return Subscription{}, invalid("%s was paused or unsubscribed before it had caught up", name)
+			return Subscription{}, invalid("%s was paused or unsubscribed before it had caught up; resume it with Subscribe", name)
 		case status.CaughtUp:
 			if confirmed, err := c.isConfirmed(ctx, name); err != nil {
 				return Subscription{}, err

@@ -83,7 +83,9 @@ def test_peer_waits_to_receive_and_to_send(driver: Driver, cluster: Cluster) -> 
     db("pause")
     laptop.put("/theirs", b"1")
     db("put", "/ours", b"2")
-    assert "paused" in db.fails("wait_synced", timeout_ms=LONG_MS).message
+    paused = db.fails("wait_synced", timeout_ms=LONG_MS).message
+    assert "paused" in paused
+    assert "subscribe" in paused.partition(";")[2].lower()
     laptop.kill()
     phone.cli("subscribe", "--no-wait", "default")
     error = db.fails("wait_synced", timeout_ms=100)

@@ -207,7 +207,7 @@ class Groups:
                 removed.reason = "removed"
                 raise removed
             if status.state in ("paused", "left"):
-                raise Error(f"{name} was paused or unsubscribed before it had caught up")
+                raise Error(f"{name} was paused or unsubscribed before it had caught up; resume it with subscribe()")
             if status.caught_up and await self._is_confirmed(name, give_up - monotonic()):
                 return status
             if status.obstacle is None:
