@@ -49,8 +49,11 @@ pub type ReadStream<T> = BoxStream<'static, Result<T, ReadFailure>>;
 /// An item of a watch. Its mark has no meaning if it only reports the position.
 type Update = Marked<WatchUpdate>;
 
+/// The result of a query. Only a watch's puts and deletions can leave a batch unfinished.
+type Records = ReadStream<Marked<Record>>;
+
 /// The result of opening a read.
-type Opened = Result<Served<ReadStream<Record>>, ReadFailure>;
+type Opened = Result<Served<Records>, ReadFailure>;
 
 /// Narrows a query to part of its result.
 #[derive(Debug, Clone)]
@@ -123,8 +126,8 @@ impl<T> Served<T> {
     }
 }
 
-/// An update that leaves no batch unfinished.
-fn complete(event: WatchUpdate) -> Update {
+/// An item that leaves no batch unfinished.
+fn complete<T>(event: T) -> Marked<T> {
     Marked {
         event,
         ends_batch: true,
@@ -135,9 +138,12 @@ fn unmarked(watch: Served<ReadStream<Served<Update>>>) -> Served<ReadStream<Serv
     watch.map(|updates| updates.map_ok(|served| served.map(|it| it.event)).boxed())
 }
 
-impl Served<ReadStream<Record>> {
+impl Served<Records> {
     /// Keeps the records that `select` accepts.
-    fn select<T: Send + 'static>(self, select: fn(Record) -> Option<T>) -> Served<ReadStream<T>> {
+    fn select<T: Send + 'static>(
+        self,
+        select: fn(Marked<Record>) -> Option<T>,
+    ) -> Served<ReadStream<T>> {
         self.map(|records| {
             records
                 .try_filter_map(move |record| std::future::ready(Ok(select(record))))
@@ -152,13 +158,13 @@ impl Served<ReadStream<Record>> {
     ) -> Result<Served<Vec<T>>, ReadFailure> {
         let mut values = Vec::new();
         while let Some(record) = self.value.try_next().await? {
-            values.extend(select(record));
+            values.extend(select(record.event));
         }
         Ok(self.with(values))
     }
 
     pub(crate) fn items(self) -> Served<ReadStream<ListItem>> {
-        self.select(|record| match record {
+        self.select(|record| match record.event {
             Record::Item(item) => Some(item),
             _ => None,
         })
@@ -173,13 +179,9 @@ impl Served<ReadStream<Record>> {
     }
 
     fn updates(self) -> Served<ReadStream<Update>> {
-        self.select(|record| {
-            let (event, ends_batch) = match record {
-                Record::Update(update) => (update, true),
-                Record::WithinBatch(update) => (update, false),
-                _ => return None,
-            };
-            Some(Marked { event, ends_batch })
+        self.select(|Marked { event, ends_batch }| match event {
+            Record::Update(event) => Some(Marked { event, ends_batch }),
+            _ => None,
         })
     }
 }
@@ -361,7 +363,8 @@ impl Reader {
     /// The statistics of the serving replica.
     pub async fn stats(&self) -> Result<Served<ReplicaStats>, ReadFailure> {
         let mut records = self.open(Query::Stats).await?;
-        match records.value.try_next().await? {
+        let record = records.value.try_next().await?;
+        match record.map(|it| it.event) {
             Some(Record::Stats(stats)) => Ok(records.with(*stats)),
             _ => Err(FailureKind::Internal.because("the holder sent no statistics")),
         }

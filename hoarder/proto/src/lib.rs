@@ -65,6 +65,7 @@ pub mod internal {
     pub use crate::wire::channels::{CHANNEL_CREDIT, CHANNEL_WINDOW, ChannelFrame, channel_cost};
     pub use crate::wire::checksums::{decode_checksums, encode_checksums};
     pub use crate::wire::ops::{decode_write, encode_write};
+    pub use crate::wire::read::{decode_marked, encode_marked};
     pub use crate::wire::selection::{decode_keys, encode_keys};
     pub use crate::writes::{
         COMMIT_DURABILITY, CommitMode, Ordering, WriteMode, answer_commit, decode_commit,

@@ -156,7 +156,6 @@ impl Request {
 
 /// A message from the holder, which sends `Started`, the records and then `End`. It may send `Failed` at any point.
 #[derive(Debug, Clone, PartialEq)]
-#[expect(clippy::large_enum_variant, reason = "most responses are records")]
 pub enum Response {
     /// The read is open.
     Started {
@@ -196,9 +195,6 @@ pub enum Record {
     Deletes(Vec<LocalOp>),
     /// A node's progress on a purge.
     Purge(PeerId, PurgeState),
-    /// A put or a deletion of a watch that does not end a batch.
-    #[doc(hidden, alias = "internal")]
-    WithinBatch(WatchUpdate),
 }
 
 /// One of the live values at a key.

@@ -15,7 +15,7 @@ mod heartbeat;
 pub(crate) mod impairments;
 pub(crate) mod ops;
 mod payload;
-mod read;
+pub(crate) mod read;
 pub(crate) mod selection;
 #[cfg(test)]
 mod tests;

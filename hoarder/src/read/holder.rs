@@ -8,11 +8,12 @@ use crdt::Key;
 use futures::FutureExt as _;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use hoarder_proto::read::{Query, Record, Request, needs_recheck};
+use kvdb::internal::Marked;
 use kvdb::{Batch, Database, Entry, ListItem, WatchCursors};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use super::{FailureKind, Only, Opened, ReadFailure, ReadStream, Served, replica};
+use super::{FailureKind, Only, Opened, ReadFailure, Records, Served, complete, replica};
 use crate::fleet::WeakFleet;
 use crate::limits::WATCH_REPLICATION_TIMEOUT;
 use crate::{Fleet, FleetError, ReadOptions, Serving, WriteOptions, driver};
@@ -85,26 +86,23 @@ impl Fleet {
     }
 
     /// Makes every event the end of a batch until all members are upgraded, because the requester may know no other kind.
-    fn hide_batches(&self, records: ReadStream<Record>) -> ReadStream<Record> {
+    fn hide_batches(&self, records: Records) -> Records {
         let fleet = WeakFleet::new(self);
         let is_upgraded = Arc::new(AtomicBool::new(false));
-        let hide = move |record| {
+        let hide = move |record: Marked<Record>| {
             let fleet = fleet.clone();
             let is_upgraded = Arc::clone(&is_upgraded);
             async move {
-                let Record::WithinBatch(update) = record else {
-                    return Ok(record);
-                };
-                if !is_upgraded.load(Ordering::Relaxed) {
+                if !record.ends_batch && !is_upgraded.load(Ordering::Relaxed) {
                     let marks_batches = |fleet: Fleet| async move {
                         matches!(fleet.look(|it, _| it.marks_batches()).await, Ok(true))
                     };
                     if !fleet.check(marks_batches).await {
-                        return Ok(Record::Update(update));
+                        return Ok(complete(record.event));
                     }
                     is_upgraded.store(true, Ordering::Relaxed);
                 }
-                Ok(Record::WithinBatch(update))
+                Ok(record)
             }
         };
         records.and_then(hide).boxed()
@@ -273,8 +271,8 @@ fn must_recheck(request: &Request, stale: bool, located: Instant) -> bool {
     writes_back(request) || needs_recheck(stale, located.elapsed())
 }
 
-fn value_bytes(record: &Record) -> usize {
-    match record {
+fn value_bytes(record: &Marked<Record>) -> usize {
+    match &record.event {
         Record::Item(ListItem::Entry(entry)) => entry.value.len(),
         _ => 0,
     }
@@ -307,10 +305,7 @@ fn cursors(database: &Database, request: &Request) -> WatchCursors {
 
 /// Ends a watch with an error once `cut_off` resolves or its stream ends, as after a failed quorum check. A watch of a copy that
 /// receives no writes would otherwise just fall silent.
-fn until(
-    records: ReadStream<Record>,
-    cut_off: impl Future<Output = ()> + Send + 'static,
-) -> ReadStream<Record> {
+fn until(records: Records, cut_off: impl Future<Output = ()> + Send + 'static) -> Records {
     const MESSAGE: &str =
         "the holder no longer receives the database's writes; resume the watch at another member";
     let records = stream::try_unfold(records.take_until(Box::pin(cut_off)), |mut records| async {

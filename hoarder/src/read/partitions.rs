@@ -224,7 +224,7 @@ impl Reader {
                     stats
                         .into_iter()
                         .reduce(add_stats)
-                        .map(|total| Ok(Record::Stats(total.into())))
+                        .map(|total| Ok(super::complete(Record::Stats(total.into()))))
                 });
                 return Ok(sum.map(|record| stream::iter(record).boxed()));
             }
@@ -237,7 +237,7 @@ impl Reader {
         &self,
         parts: &Parts,
         query: &Query,
-    ) -> Result<Served<Vec<super::ReadStream<Record>>>, ReadFailure> {
+    ) -> Result<Served<Vec<super::Records>>, ReadFailure> {
         let readers = self.all(parts).await?;
         let opened = try_join_all(
             readers

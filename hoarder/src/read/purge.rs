@@ -13,7 +13,7 @@ use hoarder_proto::read::{Query, Record, Request};
 use kvdb::{Batch, Database, Deletion, PeerId, PurgeReport, Selection};
 use thiserror::Error;
 
-use super::{FailureKind, Only, ReadFailure, ReadStream, replica};
+use super::{FailureKind, Only, ReadFailure, Records, complete, replica};
 use crate::limits::MAX_DEADLINE;
 use crate::{Fleet, FleetError, ReadOptions, WriteOptions};
 
@@ -219,7 +219,9 @@ impl Fleet {
         let fleet = self.clone().continuing(Some(crate::driver::now()));
         let mut deleted = 0;
         let mut written = VersionVector::default();
-        while let Some(Record::Deletes(ops)) = listing.value.try_next().await? {
+        while let Some(record) = listing.value.try_next().await?
+            && let Record::Deletes(ops) = record.event
+        {
             // Delete whole keys, not just the listed values: a conditional write may since have replaced a value with one derived from it.
             let batch = ops
                 .into_iter()
@@ -244,7 +246,7 @@ impl Fleet {
         request: &Request,
         start: bool,
         wait: Duration,
-    ) -> Result<ReadStream<Record>, ReadFailure> {
+    ) -> Result<Records, ReadFailure> {
         if let Some(dot) = request.at {
             replica::wait(&database, dot, None, request.wait).await?;
         }
@@ -266,7 +268,7 @@ impl Fleet {
                 .into_iter()
                 .filter(move |(peer, _)| expected.contains(peer));
             Ok::<_, ReadFailure>(stream::iter(
-                nodes.map(|(peer, state)| Ok(Record::Purge(peer, state))),
+                nodes.map(|(peer, state)| Ok(complete(Record::Purge(peer, state)))),
             ))
         };
         Ok(stream::once(progress).try_flatten().boxed())
@@ -297,11 +299,12 @@ fn holder_changed() -> DeleteFailure {
 }
 
 /// Serves [`Query::Deletes`].
-pub(super) fn deletes(database: Database, selection: &Selection) -> ReadStream<Record> {
+pub(super) fn deletes(database: Database, selection: &Selection) -> Records {
     let start = (database, Deletion::new(selection));
     stream::try_unfold(start, |(database, mut deletion)| async move {
         let batch = database.next_deletes(&mut deletion).await?;
-        Ok(batch.map(|batch| (Record::Deletes(batch.ops().to_vec()), (database, deletion))))
+        let record = batch.map(|batch| complete(Record::Deletes(batch.ops().to_vec())));
+        Ok(record.map(|record| (record, (database, deletion))))
     })
     .boxed()
 }

@@ -7,10 +7,11 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::io::{AsyncWriteExt as _, BufReader};
 use futures::stream::{self, BoxStream, StreamExt as _};
-use hoarder_proto::internal::encode_keys;
+use hoarder_proto::internal::{decode_marked, encode_keys};
 use hoarder_proto::read::{HolderSearch, Query, Record, Request, Response, Step};
 use hoarder_proto::registry::registry_name;
 use hoarder_proto::wire::Operation;
+use kvdb::internal::Marked;
 use kvdb::net::Stream;
 use kvdb::{DatabaseName, PeerId};
 use tokio::sync::{OwnedSemaphorePermit, watch};
@@ -313,7 +314,7 @@ struct RemoteRead {
 }
 
 impl RemoteRead {
-    async fn next(&mut self) -> Result<Option<Record>, ReadFailure> {
+    async fn next(&mut self) -> Result<Option<Marked<Record>>, ReadFailure> {
         let unresponsive = async {
             match &mut self.silence {
                 Some(silence) => drop(silence.wait_for(|it| *it >= Some(self.grace)).await),
@@ -325,20 +326,22 @@ impl RemoteRead {
             frame = self.frames.next() => frame,
             () = unresponsive => None,
         };
-        let cause = match frame.map(Response::decode) {
-            Some(Ok(Response::Record(record))) => {
-                if matches!(&record, Record::Update(update) | Record::WithinBatch(update) if update.cursor.is_some())
-                {
+        let interrupted =
+            |cause| FailureKind::Interrupted.because(format!("holder {} {cause}", self.holder));
+        let invalid = || interrupted("sent an invalid response");
+        let frame = frame.ok_or_else(|| interrupted("stopped responding"))?;
+        let Marked { event, ends_batch } = decode_marked(frame).map_err(|_| invalid())?;
+        match event {
+            Response::Record(event) => {
+                if matches!(&event, Record::Update(update) if update.cursor.is_some()) {
                     self.grace = WATCH_GRACE;
                 }
-                return Ok(Some(record));
+                Ok(Some(Marked { event, ends_batch }))
             }
-            Some(Ok(Response::End)) => return Ok(None),
-            Some(Ok(Response::Failed(failure))) => return Err(failure),
-            Some(_) => "sent an invalid response",
-            None => "stopped responding",
-        };
-        Err(FailureKind::Interrupted.because(format!("holder {} {cause}", self.holder)))
+            Response::End => Ok(None),
+            Response::Failed(failure) => Err(failure),
+            Response::Started { .. } => Err(invalid()),
+        }
     }
 }
 

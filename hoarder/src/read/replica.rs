@@ -6,7 +6,7 @@ use std::time::Duration;
 use crdt::{Dot, Key};
 use futures::stream::{self, StreamExt as _};
 use hoarder_proto::read::{Query, Record, Request};
-use kvdb::internal::{QuorumCheck, SelectedKeys, ServedWatch};
+use kvdb::internal::{Marked, QuorumCheck, SelectedKeys, ServedWatch};
 use kvdb::{
     Database, Entry, HoldersError, ListItem, WaitError, WatchChange, WatchCursors, WatchFrom,
     WatchStream, WriteError,
@@ -15,8 +15,8 @@ use kvdb::{
 use tokio::time::timeout;
 
 use super::{
-    FailureKind, Only, ReadFailure, ReadStream, ReplicaStats, Sibling, StreamDemand, StreamKind,
-    WatchUpdate,
+    FailureKind, Only, ReadFailure, Records, ReplicaStats, Sibling, StreamDemand, StreamKind,
+    WatchUpdate, complete,
 };
 use crate::fleet::demand::blocking;
 use crate::limits::{MAX_DEADLINE, WATCH_CATCH_UP, WATCH_POSITION_INTERVAL};
@@ -37,7 +37,7 @@ pub(super) async fn open(
     demand: &StreamDemand,
     watch: HolderWatch,
     only: Only,
-) -> Result<ReadStream<Record>, ReadFailure> {
+) -> Result<Records, ReadFailure> {
     let HolderWatch { cursors, check } = watch;
     if let Some(dot) = request.at {
         wait(&database, dot, None, request.wait).await?;
@@ -53,7 +53,7 @@ pub(super) async fn open(
             let items = demand
                 .open(StreamKind::Listing, request.timeout, open)
                 .await?;
-            return Ok(items.map(|item| Ok(Record::Item(item?))).boxed());
+            return Ok(items.map(|item| Ok(complete(Record::Item(item?)))).boxed());
         }
         Query::Watch(mut options, mut resume) => {
             if let (WatchFrom::Token(token), Some(_)) = (options.from, &cursors) {
@@ -96,7 +96,9 @@ pub(super) async fn open(
         }
         Query::History(key, limit) => {
             let items = database.history(&key).take(limit);
-            return Ok(items.map(|item| Ok(Record::History(item?))).boxed());
+            return Ok(items
+                .map(|item| Ok(complete(Record::History(item?))))
+                .boxed());
         }
         Query::Stats => {
             let unreplicated = database.unreplicated_bytes().await;
@@ -112,7 +114,7 @@ pub(super) async fn open(
             return Err(FailureKind::Internal.because("the query needs a fleet"));
         }
     };
-    Ok(stream::iter(records).map(Ok).boxed())
+    Ok(stream::iter(records).map(complete).map(Ok).boxed())
 }
 
 /// Reads a key, on a blocking thread unless it is cached.
@@ -187,11 +189,7 @@ pub(super) async fn wait(
 }
 
 /// The watch's events, with position updates at the start, while it is idle, and with `reports_end` at its end.
-fn updates(
-    events: WatchStream,
-    cursors: Option<WatchCursors>,
-    reports_end: bool,
-) -> ReadStream<Record> {
+fn updates(events: WatchStream, cursors: Option<WatchCursors>, reports_end: bool) -> Records {
     let updates = stream::try_unfold((events, cursors, false, reports_end), |state| async move {
         let (mut events, mut cursors, started, mut reports_end) = state;
         let mut update = WatchUpdate::default();
@@ -213,12 +211,12 @@ fn updates(
             (Some(token), Some(cursors)) => Some(cursors.of(token).await),
             _ => token.map(Into::into),
         };
-        let record = match update.change {
-            Some(WatchChange::Put(_) | WatchChange::Deleted(_)) if !events.ends_batch() => {
-                Record::WithinBatch(update)
-            }
-            _ => Record::Update(update),
+        let ends_batch = match update.change {
+            Some(WatchChange::Put(_) | WatchChange::Deleted(_)) => events.ends_batch(),
+            _ => true,
         };
+        let event = Record::Update(update);
+        let record = Marked { event, ends_batch };
         Ok(Some((record, (events, cursors, true, reports_end))))
     });
     updates.fuse().boxed()

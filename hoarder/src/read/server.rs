@@ -8,13 +8,14 @@ use bytes::Bytes;
 use futures::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufWriter};
 use futures::stream::select;
 use futures::{FutureExt as _, StreamExt as _};
-use hoarder_proto::internal::decode_keys;
+use hoarder_proto::internal::{decode_keys, encode_marked};
 use hoarder_proto::read::{Query, Request, Response};
 use kvdb::PeerId;
+use kvdb::internal::Marked;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
-use super::{FailureKind, Only, Served, StreamDemand, StreamKind, channels, snapshot};
+use super::{FailureKind, Only, Served, StreamDemand, StreamKind, channels, complete, snapshot};
 use crate::driver::{put, receive, send};
 use crate::fleet::WeakFleet;
 use crate::limits::{
@@ -161,7 +162,7 @@ pub(super) async fn respond(
     // A long read must not keep the member running after its last handle is dropped.
     drop(fleet);
     let (mut response, mut records) = match opened {
-        Ok(Served { value, stale, .. }) => (Response::Started { stale }, value),
+        Ok(Served { value, stale, .. }) => (complete(Response::Started { stale }), value),
         Err(mut failure) => {
             // Only this member has stopped, so the requester should keep trying.
             if failure.kind == FailureKind::Closed {
@@ -174,7 +175,7 @@ pub(super) async fn respond(
         }
     };
     loop {
-        let frame = response.encode(version);
+        let frame = encode_marked(&response, version);
         // Listings and watches have their own limits.
         let units = match request.query {
             Query::GetMany(_) => u32::try_from(frame.len() / BUFFER_BYTES).unwrap_or(u32::MAX),
@@ -182,11 +183,11 @@ pub(super) async fn respond(
         };
         let Ok(_memory) = SENDING.try_acquire_many(units) else {
             let busy = "the holder is sending too many large values; retry later";
-            response = Response::Failed(FailureKind::QueueFull.because(busy));
+            response = complete(Response::Failed(FailureKind::QueueFull.because(busy)));
             continue;
         };
         unless_stalled(writer.put(frame), request, &demand).await?;
-        if matches!(response, Response::End | Response::Failed(_)) {
+        if matches!(response.event, Response::End | Response::Failed(_)) {
             return unless_stalled(writer.flush_all(), request, &demand).await;
         }
         let next = match records.next().now_or_never() {
@@ -196,9 +197,14 @@ pub(super) async fn respond(
                 records.next().await
             }
         };
-        response = next.map_or(Response::End, |next| {
-            next.map_or_else(Response::Failed, Response::Record)
-        });
+        response = match next {
+            Some(Ok(record)) => Marked {
+                event: Response::Record(record.event),
+                ends_batch: record.ends_batch,
+            },
+            Some(Err(failure)) => complete(Response::Failed(failure)),
+            None => complete(Response::End),
+        };
     }
 }
 

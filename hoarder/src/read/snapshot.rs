@@ -15,7 +15,7 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::replica::read_values;
-use super::{FailureKind, Only, ReadFailure, ReadStream, Reader, Served};
+use super::{FailureKind, Only, ReadFailure, ReadStream, Reader, Records, Served, complete};
 
 pub(super) const PROTOCOL: &str = "/kvdb/fleet-snapshot/1";
 
@@ -49,16 +49,18 @@ pub(super) async fn open(
     database: Database,
     selected: SelectedKeys,
     wait: Duration,
-) -> Result<ReadStream<Record>, ReadFailure> {
+) -> Result<Records, ReadFailure> {
     let source = database.clone();
     let keys = selected.clone();
     if let Some(items) = read_values(move || Ok(keys.read(&source, SMALL_BYTES)?)).await? {
-        return Ok(stream::iter(items).map(Record::Item).map(Ok).boxed());
+        return Ok(stream::iter(items)
+            .map(|item| Ok(complete(Record::Item(item))))
+            .boxed());
     }
     let Ok(Ok(slot)) = timeout(wait, Arc::clone(&STREAMS).acquire_owned()).await else {
         let busy = "the holder is reading too many large values; retry later";
         return Err(FailureKind::QueueFull.because(busy));
     };
     let items = selected.stream(database, slot)?;
-    Ok(items.map(|item| Ok(Record::Item(item?))).boxed())
+    Ok(items.map(|item| Ok(complete(Record::Item(item?)))).boxed())
 }

@@ -269,7 +269,7 @@ impl Controller {
         self.cx.counts_in_defaults()
     }
 
-    /// Whether every member can read a [`Record::WithinBatch`](crate::read::Record::WithinBatch).
+    /// Whether every member can read a watch event that does not end a batch.
     #[doc(hidden, alias = "internal")]
     pub fn marks_batches(&self) -> bool {
         self.cx.supports(crate::registry::BATCH_ENDS_LEVEL)

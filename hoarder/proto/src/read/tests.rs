@@ -382,12 +382,18 @@ fn responses_round_trip() {
 
 #[test]
 fn events_within_a_batch_keep_their_mark() {
+    use crate::internal::{decode_marked, encode_marked};
     let deleted = update(WatchChange::Deleted(key()), None);
     let mut all = Vec::new();
     for event in [expiring_put(), deleted] {
-        let response = Response::Record(Record::WithinBatch(event));
-        let bytes = response.encode(Version::V2);
-        assert_eq!(exact(bytes.clone(), Response::decode), response);
+        let response = kvdb_proto::watch::internal::Marked {
+            event: Response::Record(Record::Update(event)),
+            ends_batch: false,
+        };
+        let bytes = encode_marked(&response, Version::V2);
+        assert_eq!(exact(bytes.clone(), decode_marked), response);
+        let unmarked = response.event.encode(Version::V1);
+        assert_eq!(encode_marked(&response, Version::V1), unmarked);
         all.push(bytes);
     }
     assert_pinned(&all, "7d873eee8d18bfef");

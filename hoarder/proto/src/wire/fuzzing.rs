@@ -2,9 +2,11 @@
 
 use bytes::Bytes;
 use crdt::{Key, WallTime};
+use kvdb_proto::watch::internal::Marked;
 
 use super::channels::ChannelFrame;
 use super::ops::{decode_write, encode_write};
+use super::read::{decode_marked, encode_marked};
 use super::selection::{decode_keys, encode_keys};
 use super::{
     Answer, Body, Frame, Get, Heartbeat, Operation, Refusal, decode_entry, decode_ops,
@@ -47,7 +49,7 @@ pub fn read_any(data: &[u8]) -> usize {
         Request::decode(bytes())
             .map(|request| assert_eq!(Request::decode(request.encode()), Ok(request))),
         decode_keys(bytes()).map(|keys| assert!(encode_keys(&keys).is_none_or(|it| it == data))),
-        Response::decode(bytes()).map(check_response),
+        decode_marked(bytes()).map(check_response),
     ];
     if let Ok(Body::Impairments(report)) = Body::decode(bytes()) {
         assert!(Body::decode(super::impairments::encode(&report)).is_ok());
@@ -56,12 +58,13 @@ pub fn read_any(data: &[u8]) -> usize {
     accepted + lenient.into_iter().flatten().count() + crate::join::read_any(data)
 }
 
-fn check_response(response: Response) {
-    assert!(Response::decode(response.encode(Version::V1)).is_ok());
-    match (Response::decode(response.encode(Version::V2)), response) {
+fn check_response(response: Marked<Response>) {
+    assert!(Response::decode(encode_marked(&response, Version::V1)).is_ok());
+    let again = decode_marked(encode_marked(&response, Version::V2));
+    match (again.as_ref().map(|it| &it.event), &response.event) {
         (Ok(Response::Failed(again)), Response::Failed(first)) => {
             assert_eq!(again.kind, first.kind);
         }
-        (again, first) => assert_eq!(again, Ok(first)),
+        _ => assert_eq!(again, Ok(response)),
     }
 }

@@ -53,13 +53,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use crdt::limits::{MAX_BLOCK_PARENTS, MAX_KEY_BYTES};
-use crdt::{BlockHash, LocalOp, Order};
+use crdt::{BlockHash, Expiry, Key, LocalOp, Order};
 use kvdb_proto::WatchChange::{Deleted, Listed, Put, Reset};
 use kvdb_proto::dag::{BlockInfo, DagNode, HistoryItem};
 use kvdb_proto::limits::{MAX_CURSOR_WRITERS, MAX_LIST_STREAMS, MAX_PATTERN_BYTES, MAX_PATTERNS};
 use kvdb_proto::purge::{PurgeState, Selection};
+use kvdb_proto::watch::internal::Marked;
 use kvdb_proto::{
-    DatabaseStats, Entry, ListItem, ListOptions, Patterns, WatchFrom, WatchOptions, WatchPut,
+    DatabaseStats, Entry, ListItem, ListOptions, Patterns, WatchCursor, WatchFrom, WatchOptions,
+    WatchPut,
 };
 
 use super::WireError;
@@ -146,11 +148,75 @@ messages! { Response:
         [expiry, cursor: CURSOR, put]
     25 (Self::Record(Record::Update(WatchUpdate { expiry, cursor, change: Some(Deleted(key)) })))
         [expiry, cursor: CURSOR, key]
-    26 (Self::Record(Record::WithinBatch(WatchUpdate { expiry, cursor, change: Some(Put(put)) })))
-        [expiry, cursor: CURSOR, put]
-    27 (Self::Record(Record::WithinBatch(WatchUpdate { expiry, cursor, change: Some(Deleted(key)) })))
-        [expiry, cursor: CURSOR, key]
-    else Self::Record(Record::WithinBatch(update)) => Self::Record(Record::Update(update.clone()))
+}
+
+/// A watch event that does not end a batch.
+enum WithinBatch {
+    Put(Option<Expiry>, Option<WatchCursor>, WatchPut),
+    Deleted(Option<Expiry>, Option<WatchCursor>, Key),
+}
+
+messages! { WithinBatch:
+    26 (Self::Put(expiry, cursor, put)) [expiry, cursor: CURSOR, put]
+    27 (Self::Deleted(expiry, cursor, key)) [expiry, cursor: CURSOR, key]
+}
+
+impl WithinBatch {
+    /// `None` unless the response is a put or a deletion.
+    fn of(response: &Response) -> Option<Self> {
+        let Response::Record(Record::Update(update)) = response else {
+            return None;
+        };
+        let update = update.clone();
+        match update.change? {
+            Put(put) => Some(Self::Put(update.expiry, update.cursor, put)),
+            Deleted(key) => Some(Self::Deleted(update.expiry, update.cursor, key)),
+            _ => None,
+        }
+    }
+
+    fn into_update(self) -> WatchUpdate {
+        match self {
+            Self::Put(expiry, cursor, put) => WatchUpdate {
+                change: Some(Put(put)),
+                expiry,
+                cursor,
+            },
+            Self::Deleted(expiry, cursor, key) => WatchUpdate {
+                change: Some(Deleted(key)),
+                expiry,
+                cursor,
+            },
+        }
+    }
+}
+
+/// As [`Response::encode`], and keeps the mark of a watch's put or deletion. Version 1 has no marks.
+pub fn encode_marked(response: &Marked<Response>, version: Version) -> Bytes {
+    if !response.ends_batch
+        && version == Version::V2
+        && let Some(event) = WithinBatch::of(&response.event)
+    {
+        return event.to_bytes(0);
+    }
+    response.event.encode(version)
+}
+
+/// Reverses [`encode_marked`].
+///
+/// # Errors
+/// If the bytes are malformed.
+pub fn decode_marked(bytes: Bytes) -> Result<Marked<Response>, WireError> {
+    let (mut input, width, kind) = open(bytes)?;
+    let ends_batch = !WithinBatch::KINDS.contains(&kind);
+    let event = if ends_batch {
+        Response::read(kind, width, &mut input)?
+    } else {
+        let event = WithinBatch::read(kind, width, &mut input)?;
+        Response::Record(Record::Update(event.into_update()))
+    };
+    input.finish()?;
+    Ok(Marked { event, ends_batch })
 }
 
 records! {
@@ -279,7 +345,7 @@ impl Response {
                 version.write(failure, out.array(3).uint(8));
                 out.into_bytes()
             }
-            (Self::Record(Record::Update(update) | Record::WithinBatch(update)), Version::V1) => {
+            (Self::Record(Record::Update(update)), Version::V1) => {
                 let update = WatchUpdate {
                     change: update.change.clone(),
                     expiry: None,

@@ -5,30 +5,27 @@ use std::task::{Context, Poll, ready};
 
 use futures::stream::{self, StreamExt as _};
 use hoarder_proto::read::Record;
+use kvdb::internal::Marked;
 use kvdb::{ListItem, Order};
 
-use crate::read::{ReadFailure, ReadStream};
+use crate::read::{ReadFailure, Records, complete};
 
 /// A listing with its next item.
 struct ListingHead {
     item: ListItem,
-    listing: ReadStream<Record>,
+    listing: Records,
 }
 
 struct Merge {
     /// The listings whose next item is unknown. Nothing is yielded while there are any, so a failure leaves no gap.
-    pending: Vec<ReadStream<Record>>,
+    pending: Vec<Records>,
     /// The other listings with their next items, sorted so that the last one is yielded first.
     heads: Vec<ListingHead>,
     order: Order,
     left: usize,
 }
 
-pub(super) fn merge(
-    pending: Vec<ReadStream<Record>>,
-    order: Order,
-    limit: Option<usize>,
-) -> ReadStream<Record> {
+pub(super) fn merge(pending: Vec<Records>, order: Order, limit: Option<usize>) -> Records {
     let mut merge = Merge {
         pending,
         heads: Vec::new(),
@@ -39,7 +36,10 @@ pub(super) fn merge(
 }
 
 impl Merge {
-    fn poll(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Record, ReadFailure>>> {
+    fn poll(
+        &mut self,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Marked<Record>, ReadFailure>>> {
         if self.left == 0 {
             self.pending.clear();
             self.heads.clear();
@@ -47,7 +47,10 @@ impl Merge {
         while let Some(listing) = self.pending.last_mut() {
             match ready!(listing.poll_next_unpin(context)) {
                 None => drop(self.pending.pop()),
-                Some(Ok(Record::Item(item))) => {
+                Some(Ok(Marked {
+                    event: Record::Item(item),
+                    ..
+                })) => {
                     let position = self.heads.binary_search_by(|head| match self.order {
                         Order::Ascending => compare(&item, &head.item),
                         Order::Descending => compare(&head.item, &item),
@@ -69,7 +72,7 @@ impl Merge {
         Poll::Ready(self.heads.pop().map(|ListingHead { item, listing }| {
             self.left -= 1;
             self.pending.push(listing);
-            Ok(Record::Item(item))
+            Ok(complete(Record::Item(item)))
         }))
     }
 }
