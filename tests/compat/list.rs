@@ -22,6 +22,10 @@ fn name(item: &Value) -> &str {
     item["name"].as_str().unwrap_or_default()
 }
 
+fn is_open(item: &Value) -> bool {
+    item["attrs"].to_string().contains("non_exhaustive")
+}
+
 /// The item's kind, and the details of that kind.
 fn kind(item: &Value) -> (&str, &Value) {
     let inner = item["inner"]
@@ -88,8 +92,11 @@ impl<'a> List<'a> {
         self.described
             .extend(definition.map(|it| it.path.as_slice()));
         let path = format!("{parent}{name}");
-        let is_open = item["attrs"].to_string().contains("non_exhaustive");
-        let suffix = if is_open { ", non_exhaustive" } else { "" };
+        let suffix = if is_open(item) {
+            ", non_exhaustive"
+        } else {
+            ""
+        };
         let (kind, details) = kind(item);
         let signature = signature::of(kind, details) + &self.traits(details, importer_impls);
         let line = format!("{path} ({kind}{suffix}) {signature}");
@@ -135,7 +142,9 @@ impl<'a> List<'a> {
             // A variant or a trait's item has its parent's visibility, unless it is marked as internal.
             let is_part = own_kind == "trait" || kind(child).0 == "variant";
             let inherits = own_kind == "variant" || (is_part && child["visibility"] != "crate");
-            if inherits || child["visibility"] == "public" {
+            // A program that matches an exhaustive enum has to name its internal variants too.
+            let is_needed = kind(child).0 == "variant" && !is_open(item);
+            if inherits || is_needed || child["visibility"] == "public" {
                 self.child(path, child);
             }
         }
