@@ -261,11 +261,10 @@ pub(crate) fn wall_ms() -> u64 {
     u64::try_from(wall_time().as_millis()).unwrap_or(0) & (u64::MAX >> 1)
 }
 
-/// Generates a request id from a timestamp and random bytes. The timestamp keeps concurrent requests adjacent in the store, which
-/// avoids a random lookup for each.
+/// Generates a request id from a timestamp and random bytes.
 #[must_use]
 pub fn new_request() -> RequestId {
-    RequestId((wall_time().as_micros() << 64 | u128::from(rand::random::<u64>())).to_be_bytes())
+    kvdb::batch::new_request()
 }
 
 fn new_controller(node: &Node, state: &State, options: Options) -> Controller {

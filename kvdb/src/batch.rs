@@ -9,7 +9,14 @@ use crdt::{Durability, Key, LocalOp, RequestId};
 pub use kvdb_proto::Op;
 use kvdb_proto::internal::write_op_of;
 
-use crate::clock::wall_time;
+use crate::clock::{since_epoch, wall_time};
+
+/// Generates a request id from a timestamp and random bytes. The timestamp keeps concurrent requests adjacent in the store, which
+/// avoids a random lookup for each.
+#[doc(hidden, alias = "internal")]
+pub fn new_request() -> RequestId {
+    RequestId((since_epoch().as_micros() << 64 | u128::from(rand::random::<u64>())).to_be_bytes())
+}
 
 /// Writes that become visible atomically on every node. Building a batch takes time linear in its ops.
 ///

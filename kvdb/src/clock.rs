@@ -22,11 +22,14 @@ fn millis(duration: Duration) -> u64 {
 
 /// The system clock's time. A time before 1970 reads as 1970; stamps still increase, because they continue from the stored stamp.
 pub(crate) fn system_time() -> WallTime {
-    WallTime(millis(
-        SystemTime::now()
-            .duration_since(UNIX_EPOCH)
-            .unwrap_or_default(),
-    ))
+    WallTime(millis(since_epoch()))
+}
+
+/// As [`system_time`], at the clock's full precision.
+pub(crate) fn since_epoch() -> Duration {
+    SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default()
 }
 
 /// The system clock in Unix ms, within the range of stored numbers.

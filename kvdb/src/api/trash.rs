@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crdt::{Key, RequestId};
+use crdt::Key;
 use kvdb_proto::ReadError;
 use kvdb_proto::error::read_error;
 use kvdb_proto::internal::trash::{TrashedValue, UndoChoice};
@@ -10,8 +10,7 @@ use kvdb_proto::purge::Selection;
 
 use super::database::Database;
 use super::node::Node;
-use crate::batch::Batch;
-use crate::clock::wall_time;
+use crate::batch::{Batch, new_request};
 use crate::maintenance::blocking;
 use crate::store::trash::{TrashPosition, TrashUsage, UndoValues};
 use crate::store::{RocksStore, StoreError};
@@ -34,9 +33,7 @@ impl Node {
         if !self.has_trash() {
             return batch;
         }
-        // Ids that begin with the time are cheaper to index than random ones.
-        let id = (u128::from(wall_time().0) * 1_000) << 64 | u128::from(rand::random::<u64>());
-        batch.request(RequestId(id.to_be_bytes()))
+        batch.request(new_request())
     }
 
     /// Turns the trash on, or turns it off and erases it. The choice lasts across restarts.
