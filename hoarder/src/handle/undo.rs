@@ -333,6 +333,12 @@ impl Handle<'_> {
             let plan = move || UndoPage::plan(&reader, values, &options);
             let planned = kvdb::task::spawn_blocking(plan).await;
             let mut page = planned.map_err(|_| ReadError::Closed)??;
+            // Only these puts replace values.
+            if undo.overwrite {
+                let node = &self.all.copies.node;
+                let puts = page.puts.into_iter();
+                page.puts = puts.map(|batch| node.as_one_change(batch)).collect();
+            }
             if let Some(PageFile { file, part }) = file {
                 page.next = Some(file.end());
                 let heads = lost_heads(&copy, &file).await?;

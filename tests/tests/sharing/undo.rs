@@ -1,6 +1,6 @@
 //! Undo, on the peer that made a mistake and on the others.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::TryStreamExt as _;
@@ -268,6 +268,23 @@ fn concurrent_deletes_of_prefixes_and_files_are_separate_changes() {
         );
     }
     assert!(owner_of.len() >= 2 * owners.len());
+}
+
+#[test]
+fn undo_makes_a_separate_change_for_each_value_that_it_replaces() {
+    let [node] = peers();
+    run(&node, "db create notes");
+    for value in ["first", "second"] {
+        for number in 0..40 {
+            let response = node.request("PUT", &format!("{NOTES}/keys/n/{number}"), value);
+            assert_eq!(response.unwrap().status / 100, 2);
+        }
+    }
+    run(&node, "undo -r /n --since 10m --overwrite --db notes");
+    let entries = lost(&node, "/n");
+    assert_eq!(entries.len(), 80);
+    let changes: BTreeSet<_> = entries.iter().map(|entry| &entry.change).collect();
+    assert_eq!(changes.len(), entries.len());
 }
 
 #[tokio::test(flavor = "multi_thread")]
