@@ -212,7 +212,7 @@ check-release: ## run every check, against every release (needs Linux and root)
 	scripts/setup.sh --ci
 	$(MAKE) -k check test-fleet test-dist $(SUITES) bench-quick test-git test-windows
 
-check-quick: lint-format lint-statements lint-clippy lint-api lint-deny lint-suites lint-shell lint-alerts lint-lua lint-web lint-python lint-clients ## check formatting, lints, dependencies and the list of public items; installs the linters, and runs no tests
+check-quick: lint-format lint-statements lint-clippy lint-api lint-deny lint-features lint-suites lint-shell lint-alerts lint-lua lint-web lint-python lint-clients ## check formatting, lints, dependencies and the list of public items; installs the linters, and runs no tests
 
 lint-tools:
 	@scripts/setup.sh --lint
@@ -262,6 +262,9 @@ lint-platforms: setup ## run Clippy for macOS and Windows, without a cross compi
 # The check of advisories needs the network; see deny.toml.
 lint-deny: setup
 	scripts/tool cargo-deny --locked check bans licenses sources
+
+lint-features:
+	scripts/check-features.sh
 
 lint-suites:
 	.ci/check-suites
