@@ -35,7 +35,7 @@ pub use process::{
     Process, Signal, command, compile_c, cpu_seconds, loopback, memory, output, resident, stdout,
 };
 pub use proxy::Links;
-pub use wait::{Attempt, TIMEOUT, wait_for, wait_ok};
+pub use wait::{Attempt, StopAtEnd, TIMEOUT, wait_for, wait_ok};
 
 /// Chooses a test's size: `quick`, or `full` if `KVDB_TEST_FULL` is set.
 pub fn scale<T>(quick: T, full: T) -> T {

@@ -1,6 +1,7 @@
 //! Polling with a timeout.
 
 use std::fmt::Debug;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::http::Response;
@@ -62,4 +63,14 @@ pub fn wait_ok(goal: &str, mut request: impl FnMut() -> Option<Response>) -> Res
         Some(response) if (200..300).contains(&response.status) => Ok(response),
         other => Err(other),
     })
+}
+
+/// Sets a flag when dropped. Without it, a scope whose threads poll that flag would never end after a panic.
+#[derive(Debug)]
+pub struct StopAtEnd<'a>(pub &'a AtomicBool);
+
+impl Drop for StopAtEnd<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::SeqCst);
+    }
 }

@@ -12,7 +12,7 @@ use crdt::{Block, BlockHash, Dot, KeyRange, LogEntry, Prefix, Projection, View a
 use harness::disk::{Call, Disk, Loss, When};
 use harness::embedded::{key, network};
 use harness::http::Response;
-use harness::{Node, env_or, free_port, http, key_path, loopback, wait_for};
+use harness::{Node, StopAtEnd, env_or, free_port, http, key_path, loopback, wait_for};
 use kvdb::{Database, DatabaseId, Key, NetworkOptions, Node as Library, Order};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -289,6 +289,7 @@ impl Run {
         let stopped = &stop;
         let mut crashed = false;
         let written = std::thread::scope(|scope| {
+            let stop_at_end = StopAtEnd(stopped);
             let writer =
                 |writer| scope.spawn(move || write(url, writer, round, keeps_buffered, stopped));
             let writers: Vec<_> = (0..WRITERS).map(writer).collect();
@@ -314,7 +315,7 @@ impl Run {
                     break;
                 }
             }
-            stop.store(true, Ordering::Relaxed);
+            drop(stop_at_end);
             self.node.kill();
             writers
                 .into_iter()

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use harness::disk::{Disk, Field};
 use harness::http::Response;
-use harness::{Node, wait_equal, wait_for};
+use harness::{Node, StopAtEnd, wait_equal, wait_for};
 
 /// Requests a path until stopped, and returns the sorted latencies.
 fn probe(node: &Node, path: &str, stop: &AtomicBool) -> Vec<Duration> {
@@ -85,6 +85,7 @@ fn run_load(node: &Node, late: &Node, keys: usize) -> Busy {
     let stop = AtomicBool::new(false);
     let stop = &stop;
     std::thread::scope(|scope| {
+        let stop_at_end = StopAtEnd(stop);
         let paths = ["/healthz", "/readyz", "/v1/status"];
         let all = [node, late]
             .into_iter()
@@ -105,7 +106,7 @@ fn run_load(node: &Node, late: &Node, keys: usize) -> Busy {
                 late.state().is_some_and(|(has, _)| has >= least as u64)
             });
         }
-        stop.store(true, Ordering::Relaxed);
+        drop(stop_at_end);
         let written: u32 = writers
             .into_iter()
             .map(|writer| writer.join().unwrap())

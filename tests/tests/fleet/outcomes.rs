@@ -6,7 +6,7 @@ use std::thread;
 use harness::disk::{Disk, Field};
 use harness::http::{self, Response};
 use harness::redis::{self, Connection};
-use harness::{Node, key_path, wait_for};
+use harness::{Node, StopAtEnd, key_path, wait_for};
 
 use super::DemoFleet;
 
@@ -53,6 +53,7 @@ fn redis_clients_of_both_survivors_learn_their_results_after_the_decider_is_kill
         let clients: Vec<_> = survivors.map(|at| Connection::to(&fleet[at])).collect();
         let is_done = &AtomicBool::new(false);
         thread::scope(|scope| {
+            let _stop = StopAtEnd(is_done);
             for mut client in clients {
                 scope.spawn(move || {
                     while !is_done.load(Relaxed) {
@@ -65,7 +66,6 @@ fn redis_clients_of_both_survivors_learn_their_results_after_the_decider_is_kill
             let before = counted.load(Relaxed);
             wait_for("increments", || counted.load(Relaxed) > before + 30);
             fleet[decider].kill();
-            is_done.store(true, Relaxed);
         });
         fleet[decider].start();
     }

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use harness::embedded::eventually;
-use harness::{Node, compile_c, loopback, resident, wait_equal};
+use harness::{Node, StopAtEnd, compile_c, loopback, resident, wait_equal};
 use kvdb::{DatabaseId, Multiaddr, PeerId};
 use serde_json::Value;
 
@@ -181,15 +181,6 @@ impl Arena {
             assert!(!node.log().contains("panicked"), "{name}: a node panicked");
         }
         report
-    }
-}
-
-/// Stops the writers even if the attack panics.
-struct StopAtEnd<'a>(&'a AtomicBool);
-
-impl Drop for StopAtEnd<'_> {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Relaxed);
     }
 }
 

@@ -1,11 +1,10 @@
 //! The limits and the isolation of scripts. `tests/e2e` compares their results with Redis.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
 use harness::redis::{Connection, encode};
-use harness::{Node, wait_for};
+use harness::{Node, StopAtEnd, wait_for};
 
 use super::alone;
 
@@ -160,6 +159,7 @@ fn repeat<T>(
     let is_done = &AtomicBool::new(false);
     let replies = &Mutex::new(Vec::new());
     let result = std::thread::scope(|scope| {
+        let _stop = StopAtEnd(is_done);
         for command in commands {
             let mut client = Connection::to(node);
             scope.spawn(move || {
@@ -169,11 +169,7 @@ fn repeat<T>(
                 }
             });
         }
-        let result = catch_unwind(AssertUnwindSafe(|| {
-            beside(&|| replies.lock().unwrap().len())
-        }));
-        is_done.store(true, SeqCst);
-        result.unwrap()
+        beside(&|| replies.lock().unwrap().len())
     });
     (result, replies.lock().unwrap().clone())
 }
