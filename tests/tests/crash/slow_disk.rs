@@ -44,6 +44,10 @@ pub(crate) struct Busy {
 pub(crate) fn busy(keys: usize) -> Busy {
     let mut node = Node::demo();
     let mut late = Node::demo();
+    // An open node lowers the priority of its peer traffic, which the probes would then starve on a busy machine.
+    let allowed = [node.init(), late.init()].join(",");
+    node.set("KVDB_P2P_ALLOW", &allowed);
+    late.set("KVDB_P2P_ALLOW", &allowed);
     let disk = Disk::under(&mut node);
     let other = Disk::under(&mut late);
     node.start();
