@@ -11,6 +11,7 @@ use kvdb_proto::purge::Selection;
 use super::database::Database;
 use super::node::Node;
 use crate::batch::{Batch, new_request};
+use crate::clock::wall_time;
 use crate::maintenance::blocking;
 use crate::store::trash::{TrashPosition, TrashUsage, UndoValues};
 use crate::store::{RocksStore, StoreError};
@@ -123,6 +124,26 @@ impl Database {
             store.choose_from_trash(&id, &selection, choice, after.as_ref(), limit)
         })
         .await
+    }
+
+    /// Whether the trash of this database's disk takes new values.
+    ///
+    /// # Errors
+    /// The database is closed.
+    #[doc(hidden, alias = "internal")]
+    pub async fn is_trash_recording(&self) -> Result<bool, ReadError> {
+        self.with_store(|store| Ok(store.is_trash_recording()))
+            .await
+    }
+
+    /// Keeps the trash of this database's disk from evicting values for ten minutes, unless that disk is low.
+    ///
+    /// # Errors
+    /// The database is closed, or its store cannot be written.
+    #[doc(hidden, alias = "internal")]
+    pub async fn suspend_trash_limits(&self) -> Result<(), ReadError> {
+        self.with_store(|store| store.suspend_trash_limits(wall_time()))
+            .await
     }
 
     /// Durably removes this database's entries from this node's trash, and returns their number.

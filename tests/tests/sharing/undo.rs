@@ -4,14 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::TryStreamExt as _;
-use harness::{Node, wait_for};
+use harness::{Node, program, wait_for};
 use hoarder::{ErrorKind, Kvdb, Loss, Partitioning, SkipReason, UndoOptions};
 use kvdb_client::api::KeyRecord;
 use kvdb_client::{Client, Database, ListOptions, Next, Op, WriteOptions};
+use tempfile::TempDir;
 
 use super::trash::{discard_history, fails, lost, pair};
 use super::{NOTES, peers, run, start, subscribe};
-use crate::support::noise;
+use crate::support::{Mount, noise};
 
 type Values = BTreeMap<String, Vec<u8>>;
 
@@ -438,4 +439,78 @@ async fn library_lists_and_restores_a_partitioned_database_in_pages() {
     assert_eq!(undone.skipped[0].reason, SkipReason::HasValue);
     assert_eq!(db.empty_trash().await.unwrap(), 4_500);
     kvdb.close().await.unwrap();
+}
+
+/// A peer on a disk of 400 MiB. Its trash holds 20 MiB, and takes no values once under 100 MiB are free.
+struct SmallPeer {
+    node: Node,
+    _disk: Mount,
+    directory: TempDir,
+}
+
+impl SmallPeer {
+    fn new() -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        let options = ["-t", "tmpfs", "-o", "size=400m", "tmpfs"];
+        let disk = Mount::new(&options, directory.path());
+        let mut node = Node::new(program());
+        node.set("KVDB_DATA_DIR", directory.path().join("data"));
+        start(&mut node);
+        run(&node, "db create notes");
+        Self {
+            node,
+            _disk: disk,
+            directory,
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs root to mount a file system"]
+fn replaced_values_evict_none_that_the_undo_has_yet_to_restore() {
+    let mut peer = SmallPeer::new();
+    let node = &mut peer.node;
+    let of_size = |bytes| -> Values {
+        let entry = |number| (format!("/n/{number:02}"), noise(number, bytes));
+        (0..50).map(entry).collect()
+    };
+    let expected = of_size(400_000);
+    write(node, &expected, 1);
+    // The oldest entries are then those that the undo reaches last.
+    for entry in of_size(1 << 20).into_iter().rev() {
+        write(node, &Values::from([entry]), 1);
+    }
+    let first_page = format!("{NOTES}/undo?prefix=/n&since_ms=0&overwrite=true");
+    assert_eq!(node.request("POST", &first_page, "").unwrap().status, 200);
+    // Nothing shows that the node has checked its limits, which it does every second.
+    std::thread::sleep(Duration::from_secs(3));
+    node.kill();
+    start(node);
+    assert_eq!(
+        run(node, "undo -r /n --since 1h --overwrite"),
+        "restored=47 unchanged=3 skipped=0"
+    );
+    assert!(read(node) == expected);
+}
+
+#[test]
+#[ignore = "needs root to mount a file system"]
+fn undo_replaces_no_value_while_the_trash_takes_none() {
+    let peer = SmallPeer::new();
+    let node = &peer.node;
+    run(node, "put /k old");
+    run(node, "put /k only");
+    let filler = peer.directory.path().join("filler");
+    std::fs::write(&filler, vec![1; 305 << 20]).unwrap();
+    let available = || node.status()["trash"]["available_bytes"].as_u64().unwrap();
+    wait_for("a low disk", || available() == 0);
+    let message = fails(node, "undo /k --overwrite", 3);
+    assert!(message.contains("disk space is low"), "{message}");
+    assert_eq!(run(node, "get /k"), "only");
+
+    std::fs::remove_file(filler).unwrap();
+    wait_for("free space", || available() > 0);
+    run(node, "put /k mistake");
+    run(node, "undo /k --overwrite");
+    assert_eq!(run(node, "get /k"), "only");
 }

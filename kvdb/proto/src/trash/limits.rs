@@ -10,10 +10,17 @@ pub const MAX_AGE_MS: u64 = 30 * 24 * 3_600_000;
 pub const DISK_SHARE: u64 = 20;
 /// The limit of [`Queue::Overwritten`] on one disk.
 pub const MAX_OVERWRITTEN_BYTES: u64 = 256 << 20;
+/// How long an undo's page suspends the limits.
+const SUSPENSION_MS: u64 = 10 * 60_000;
 /// A value that lived for less is evicted early.
 const SHORT_LIFE_MS: u64 = 3_600_000;
 /// The size of an entry's two records, without the key and the value.
 const ENTRY_BYTES: u64 = 160;
+
+/// Whether a suspension of the limits still lasts. A clock that is set back cannot prolong it by more than its length.
+pub fn is_suspended(began: WallTime, now: WallTime) -> bool {
+    began.0.abs_diff(now.0) < SUSPENSION_MS
+}
 
 /// The entries of a queue are evicted oldest first, and before those of the next queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

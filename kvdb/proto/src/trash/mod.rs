@@ -21,10 +21,13 @@ use crdt::internal::Flaw;
 use crdt::{Dot, Key, Stamp, VersionVector, WallTime};
 
 pub use change::ChangeId;
-pub use limits::{DISK_SHARE, MAX_AGE_MS, MAX_OVERWRITTEN_BYTES, Queue, QueueTotals, TrashTotals};
+pub use limits::{
+    DISK_SHARE, MAX_AGE_MS, MAX_OVERWRITTEN_BYTES, Queue, QueueTotals, TrashTotals, is_suspended,
+};
 pub use losses::{LossTime, lost_by_commit, lost_by_join, skips_blocks};
 pub use records::{
-    QueuedEntry, TRASH_SWITCH, TrashKeys, decode_gap, decode_horizon, encode_horizon, gap_key,
+    QueuedEntry, TRASH_SWITCH, TrashKeys, decode_gap, decode_horizon, decode_suspension,
+    encode_horizon, gap_key,
 };
 pub use undo::UndoChoice;
 

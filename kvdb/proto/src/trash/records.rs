@@ -10,7 +10,7 @@ use crdt::{Dot, Key, KeyRange, ReplicaId, Stamp, VersionVector, WallTime};
 use super::{LossKind, Queue, QueueTotals, TrashTotals, TrashedValue};
 use crate::format::layout::{Malformed, Reader, Writer, is_apart};
 
-/// The key of the catalogue's record that turns a store's trash on.
+/// The key of the catalogue's record that turns a store's trash on. It may have the time of the last undo that suspended the limits.
 pub const TRASH_SWITCH: [u8; 1] = [12];
 /// The tag of the catalogue's records of gaps.
 const GAP: u8 = 13;
@@ -257,6 +257,18 @@ pub fn decode_horizon(record: &[u8]) -> Result<VersionVector, Malformed> {
         horizon.raise(dot.replica, dot.seq);
     }
     Ok(horizon)
+}
+
+/// Reads the time in the record at [`TRASH_SWITCH`].
+///
+/// # Errors
+/// The record is malformed.
+pub fn decode_suspension(record: &[u8]) -> Result<Option<WallTime>, Malformed> {
+    let mut reader = Reader::record(record)?;
+    if reader.is_empty() {
+        return Ok(None);
+    }
+    reader.u64().map(WallTime).map(Some)
 }
 
 /// The key of the catalogue's record with the time up to which a database's trash may lack losses. `number` is the database's.

@@ -181,6 +181,30 @@ fn disk_that_is_short_of_space_records_nothing_and_evicts_its_shortfall() {
     assert_eq!(fixture.trashed_keys(), ["/2"]);
 }
 
+#[test]
+fn suspended_limits_outlast_a_restart_and_yield_to_a_low_disk() {
+    let mut fixture = Fixture::with_trash();
+    for at in ["/1", "/2"] {
+        fixture.put(at, &noise(0, 1_000));
+        fixture.delete(at);
+    }
+    let month_later = WallTime(wall_time().0 + MAX_AGE_MS + 1);
+    fixture.store.suspend_trash_limits(month_later).unwrap();
+    drop(fixture.store);
+    fixture.store = open(fixture.dir.path());
+    fixture.store.trim_trash(0, month_later).unwrap();
+    assert_eq!(fixture.trashed_keys(), ["/1", "/2"]);
+
+    fixture.store.suspend_trash_limits(wall_time()).unwrap();
+    fixture.store.trim_trash(500, wall_time()).unwrap();
+    assert_eq!(fixture.trashed_keys(), ["/2"]);
+
+    fixture.store.suspend_trash_limits(month_later).unwrap();
+    let after_suspension = WallTime(month_later.0 + 600_000);
+    fixture.store.trim_trash(0, after_suspension).unwrap();
+    assert!(fixture.trash().is_empty());
+}
+
 fn undo_since(store: &RocksStore, id: &DatabaseId, since: WallTime) -> UndoValues {
     let choice = UndoChoice::FirstSince(since);
     let all = crdt::Prefix::root().into();

@@ -10,12 +10,13 @@ mod reads;
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-use crdt::{VersionVector, WriteSet};
+use crdt::{Durability, VersionVector, WallTime, WriteSet};
 use kvdb_proto::engine::internal::{Level, Space};
 use kvdb_proto::format::layout::{Family, Writer};
 use kvdb_proto::internal::trash::{
-    TRASH_SWITCH, TrashKeys, TrashPurge, decode_horizon, encode_horizon,
+    TRASH_SWITCH, TrashKeys, TrashPurge, decode_horizon, decode_suspension, encode_horizon,
 };
+use parking_lot::Mutex;
 use rocksdb::WriteBatch;
 
 pub(super) use edits::TrashEdits;
@@ -35,13 +36,16 @@ pub(super) struct TrashState {
     is_short: AtomicBool,
     /// Entries were added since the last trim.
     has_grown: AtomicBool,
+    /// When an undo last suspended the limits.
+    suspended_at: Mutex<Option<WallTime>>,
 }
 
 impl TrashState {
     pub(super) fn load(inner: &Inner, space: Space) -> Result<Self, StoreError> {
         let state = Self::default();
-        let switch = inner.get(Family::Catalog, &TRASH_SWITCH, |_| Ok(()))?;
+        let switch = inner.get(Family::Catalog, &TRASH_SWITCH, decode_suspension)?;
         state.is_on.store(switch.is_some(), Relaxed);
+        *state.suspended_at.lock() = switch.flatten();
         state.adapt_to(space);
         Ok(state)
     }
@@ -62,6 +66,26 @@ impl TrashState {
 impl RocksStore {
     pub(crate) fn has_trash(&self) -> bool {
         self.0.trash.is_on.load(Relaxed)
+    }
+
+    pub(crate) fn is_trash_recording(&self) -> bool {
+        self.0.trash.is_recording()
+    }
+
+    /// Stops evictions for a while, except those for a low disk. The record is as durable as the commits that follow it.
+    pub(crate) fn suspend_trash_limits(&self, now: WallTime) -> Result<(), StoreError> {
+        if !self.has_trash() {
+            return Ok(());
+        }
+        *self.0.trash.suspended_at.lock() = Some(now);
+        let inner = &self.0.inner;
+        let mut batch = WriteBatch::default();
+        batch.put_cf(
+            inner.family(Family::Catalog),
+            TRASH_SWITCH,
+            Writer::default().version().u64(now.0).bytes(),
+        );
+        inner.write(batch, Durability::Buffered)
     }
 
     /// Records that the trash of a restored store lacks the losses since its backup.
