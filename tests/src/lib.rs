@@ -6,6 +6,8 @@ use std::path::Path;
 
 use harness::{Fleet, Node};
 use kvdb_client::{Client, Database};
+// Cargo.toml explains this dependency.
+use rcgen as _;
 
 pub use writers::add_past_writers;
 
