@@ -131,10 +131,6 @@ pub enum CallError {
     UndoNeedsTime,
     #[error("an undo takes a time or a change, not both")]
     UndoHasTimeAndChange,
-    #[error(
-        "disk space is low, so the trash cannot keep the values that this undo would replace; free some space, or do not overwrite"
-    )]
-    UndoOnLowDisk,
 }
 
 impl From<FleetError> for CallError {

@@ -81,7 +81,6 @@ impl Service {
             CallError::UndoNeedsTime | CallError::UndoHasTimeAndChange => Problem::bad_request(
                 format!("{error}; specify one of since_ms=, within_ms= and change="),
             ),
-            CallError::UndoOnLowDisk => Problem::new(Code::DiskFull, error.to_string()),
             CallError::Fleet(failure, cause) => with_cause(in_database(name, failure.error), cause),
             CallError::FleetDelete(failure) => super::purge::fleet_problem(name, failure),
         }

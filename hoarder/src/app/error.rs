@@ -150,7 +150,6 @@ impl From<CallError> for Error {
             CallError::NoTrash(_) | CallError::UndoNeedsTime | CallError::UndoHasTimeAndChange => {
                 Invalid.because(error)
             }
-            CallError::UndoOnLowDisk => Unavailable.because(error),
             CallError::File(error) => error.into(),
             CallError::Drop(error) => Failed.because(error),
             CallError::Fleet(failure, diagnosis) => Self {

@@ -4,8 +4,6 @@
 //! read. It skips every other key, and deletes none. The front end sends the puts through its ordinary write path.
 //! In the undo of one change, the puts of a page are one batch, so that no reader sees a part of what that change removed.
 //!
-//! An undo that replaces values must lose none. So it needs a trash that records them, and that meanwhile evicts nothing for their sake.
-//!
 //! A file counts as one value. It ends its page, and the front end restores it by the rules of files.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -305,7 +303,7 @@ impl Handle<'_> {
     /// Plans the next page of an undo. It takes the partitions in turn, and [`Undo::after`] shows which one it has reached.
     ///
     /// # Errors
-    /// The node has no trash, a prefix has neither a time nor a change, the disk is too low to overwrite, or a read fails.
+    /// The node has no trash, a prefix has neither a time nor a change, or a read fails.
     pub async fn undo_page(
         &self,
         undo: &Undo,
@@ -322,9 +320,8 @@ impl Handle<'_> {
         let remaining = parts.of(&undo.selection).iter();
         for part in remaining.skip_while(|part| reached.is_some_and(|name| name != *part)) {
             let copy = self.all.copies.open(part).await?;
-            if undo.overwrite && !copy.is_trash_recording().await? {
-                return Err(CallError::UndoOnLowDisk);
-            }
+            // The undo's own writes could otherwise evict what it has yet to restore, or what it replaces.
+            copy.suspend_trash_limits().await?;
             let selection = undo.selection.clone();
             let values = copy.choose_from_trash(selection, choice, after.take(), MAX_TRASH_PAGE);
             let mut values = values.await?;
@@ -332,10 +329,6 @@ impl Handle<'_> {
             is_incomplete |= values.is_incomplete;
             if values.chosen.is_empty() && file.is_none() {
                 continue;
-            }
-            // The values that this page replaces would evict those of later pages.
-            if undo.overwrite && is_prefix {
-                copy.suspend_trash_limits().await?;
             }
             let options = undo.clone();
             let reader = copy.clone();

@@ -126,17 +126,7 @@ impl Database {
         .await
     }
 
-    /// Whether the trash of this database's disk takes new values.
-    ///
-    /// # Errors
-    /// The database is closed.
-    #[doc(hidden, alias = "internal")]
-    pub async fn is_trash_recording(&self) -> Result<bool, ReadError> {
-        self.with_store(|store| Ok(store.is_trash_recording()))
-            .await
-    }
-
-    /// Keeps the trash of this database's disk from evicting values for ten minutes, unless that disk is low.
+    /// For ten minutes, the trash of this database's disk evicts nothing, and records losses as long as the disk accepts puts.
     ///
     /// # Errors
     /// The database is closed, or its store cannot be written.

@@ -495,22 +495,22 @@ fn replaced_values_evict_none_that_the_undo_has_yet_to_restore() {
 
 #[test]
 #[ignore = "needs root to mount a file system"]
-fn undo_replaces_no_value_while_the_trash_takes_none() {
+fn undo_on_a_low_disk_keeps_its_values_and_those_that_it_replaces() {
     let peer = SmallPeer::new();
     let node = &peer.node;
-    run(node, "put /k old");
-    run(node, "put /k only");
-    let filler = peer.directory.path().join("filler");
-    std::fs::write(&filler, vec![1; 305 << 20]).unwrap();
-    let available = || node.status()["trash"]["available_bytes"].as_u64().unwrap();
-    wait_for("a low disk", || available() == 0);
-    let message = fails(node, "undo /k --overwrite", 3);
-    assert!(message.contains("disk space is low"), "{message}");
-    assert_eq!(run(node, "get /k"), "only");
-
-    std::fs::remove_file(filler).unwrap();
-    wait_for("free space", || available() > 0);
-    run(node, "put /k mistake");
-    run(node, "undo /k --overwrite");
-    assert_eq!(run(node, "get /k"), "only");
+    for key in ["/first", "/second"] {
+        run(node, &format!("put {key} old"));
+        run(node, &format!("put {key} new"));
+    }
+    run(node, "undo /first --overwrite");
+    std::fs::write(peer.directory.path().join("filler"), vec![1; 305 << 20]).unwrap();
+    wait_for("a low disk", || {
+        node.status()["trash"]["available_bytes"] == 0
+    });
+    run(node, "undo /second --overwrite");
+    for key in ["/first", "/second"] {
+        assert_eq!(run(node, &format!("get {key}")), "old");
+        let values = lost(node, key).into_iter().filter_map(|lost| lost.value);
+        assert_eq!(values.collect::<Vec<_>>(), ["old", "new"]);
+    }
 }

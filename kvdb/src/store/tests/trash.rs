@@ -182,26 +182,26 @@ fn disk_that_is_short_of_space_records_nothing_and_evicts_its_shortfall() {
 }
 
 #[test]
-fn suspended_limits_outlast_a_restart_and_yield_to_a_low_disk() {
+fn suspended_limits_outlast_a_restart_and_a_low_disk_for_ten_minutes() {
     let mut fixture = Fixture::with_trash();
-    for at in ["/1", "/2"] {
+    for at in ["/ample", "/low", "/full"] {
         fixture.put(at, &noise(0, 1_000));
-        fixture.delete(at);
     }
-    let month_later = WallTime(wall_time().0 + MAX_AGE_MS + 1);
-    fixture.store.suspend_trash_limits(month_later).unwrap();
+    fixture.delete("/ample");
+    let began = wall_time();
+    fixture.store.suspend_trash_limits(began).unwrap();
     drop(fixture.store);
     fixture.store = open(fixture.dir.path());
-    fixture.store.trim_trash(0, month_later).unwrap();
-    assert_eq!(fixture.trashed_keys(), ["/1", "/2"]);
-
-    fixture.store.suspend_trash_limits(wall_time()).unwrap();
-    fixture.store.trim_trash(500, wall_time()).unwrap();
-    assert_eq!(fixture.trashed_keys(), ["/2"]);
-
-    fixture.store.suspend_trash_limits(month_later).unwrap();
-    let after_suspension = WallTime(month_later.0 + 600_000);
-    fixture.store.trim_trash(0, after_suspension).unwrap();
+    // The reserve is 1 GiB.
+    for (at, free) in [("/low", 3 << 29), ("/full", 3 << 28)] {
+        let space = Space::default().measured(free, 1 << 40);
+        fixture.store.adapt_to(space).unwrap();
+        fixture.delete(at);
+    }
+    let trim_after = |millis| fixture.store.trim_trash(5_000, WallTime(began.0 + millis));
+    trim_after(599_999).unwrap();
+    assert_eq!(fixture.trashed_keys(), ["/ample", "/low"]);
+    trim_after(600_000).unwrap();
     assert!(fixture.trash().is_empty());
 }
 

@@ -7,7 +7,7 @@ use crdt::{DatabaseId, WallTime};
 use kvdb_proto::format::layout::Family;
 use kvdb_proto::internal::trash::{
     DISK_SHARE, Queue, QueuedEntry, TrashKeys, TrashPurge, TrashTotals, TrashedValue,
-    encode_horizon, is_suspended,
+    encode_horizon,
 };
 
 use super::edits::totals;
@@ -70,14 +70,13 @@ impl RocksStore {
         self.0.trash.has_grown.load(Relaxed)
     }
 
-    /// Applies the limits unless they are suspended, and evicts at least `shortfall` bytes if there are that many.
+    /// Applies the limits, and evicts at least `shortfall` bytes if there are that many. Evicts nothing while the limits are suspended.
     pub(crate) fn trim_trash(&self, shortfall: u64, now: WallTime) -> Result<(), StoreError> {
         if !self.has_trash() {
             return Ok(());
         }
         self.clear_leftovers()?;
-        let suspended_at = *self.0.trash.suspended_at.lock();
-        if shortfall == 0 && suspended_at.is_some_and(|began| is_suspended(began, now)) {
+        if self.0.trash.are_limits_suspended(now) {
             return Ok(());
         }
         self.0.trash.has_grown.store(false, Relaxed);

@@ -15,6 +15,7 @@ use kvdb_proto::engine::internal::{Level, Space};
 use kvdb_proto::format::layout::{Family, Writer};
 use kvdb_proto::internal::trash::{
     TRASH_SWITCH, TrashKeys, TrashPurge, decode_horizon, decode_suspension, encode_horizon,
+    is_suspended,
 };
 use parking_lot::Mutex;
 use rocksdb::WriteBatch;
@@ -34,6 +35,8 @@ pub(super) struct TrashState {
     is_on: AtomicBool,
     /// The disk has less than twice its reserve free.
     is_short: AtomicBool,
+    /// The disk refuses puts.
+    is_full: AtomicBool,
     /// Entries were added since the last trim.
     has_grown: AtomicBool,
     /// When an undo last suspended the limits.
@@ -52,10 +55,19 @@ impl TrashState {
 
     pub(super) fn adapt_to(&self, space: Space) {
         self.is_short.store(space.level >= Level::Low, Relaxed);
+        self.is_full.store(space.level >= Level::Full, Relaxed);
     }
 
     pub(super) fn is_recording(&self) -> bool {
-        self.is_on.load(Relaxed) && !self.is_short.load(Relaxed)
+        if !self.is_on.load(Relaxed) || self.is_full.load(Relaxed) {
+            return false;
+        }
+        !self.is_short.load(Relaxed) || self.are_limits_suspended(wall_time())
+    }
+
+    fn are_limits_suspended(&self, now: WallTime) -> bool {
+        let suspended_at = *self.suspended_at.lock();
+        suspended_at.is_some_and(|began| is_suspended(began, now))
     }
 
     pub(super) fn note_growth(&self) {
@@ -68,11 +80,7 @@ impl RocksStore {
         self.0.trash.is_on.load(Relaxed)
     }
 
-    pub(crate) fn is_trash_recording(&self) -> bool {
-        self.0.trash.is_recording()
-    }
-
-    /// Stops evictions for a while, except those for a low disk. The record is as durable as the commits that follow it.
+    /// Suspends the limits for a while. The record is as durable as the commits that follow it.
     pub(crate) fn suspend_trash_limits(&self, now: WallTime) -> Result<(), StoreError> {
         if !self.has_trash() {
             return Ok(());
