@@ -320,8 +320,6 @@ impl Handle<'_> {
         let remaining = parts.of(&undo.selection).iter();
         for part in remaining.skip_while(|part| reached.is_some_and(|name| name != *part)) {
             let copy = self.all.copies.open(part).await?;
-            // The undo's own writes could otherwise evict what it has yet to restore, or what it replaces.
-            copy.suspend_trash_limits().await?;
             let selection = undo.selection.clone();
             let values = copy.choose_from_trash(selection, choice, after.take(), MAX_TRASH_PAGE);
             let mut values = values.await?;
@@ -347,7 +345,12 @@ impl Handle<'_> {
                 let choice = LostFile::choice_for(&part, &heads, choice);
                 page.file = Some(LostFile::choose(file, heads, choice));
             }
-            if let Some(head) = page.file.as_ref().and_then(|lost| lost.heads.first()) {
+            let lost_head = page.file.as_ref().and_then(|lost| lost.heads.first());
+            // The undo's own writes could otherwise evict what it has yet to restore, or what it replaces.
+            if !page.puts.is_empty() || lost_head.is_some() {
+                copy.suspend_trash_limits().await?;
+            }
+            if let Some(head) = lost_head {
                 let head = copy.choose_from_trash(head.key.clone().into(), choice, None, 1);
                 is_incomplete |= head.await?.is_incomplete;
             }

@@ -463,6 +463,13 @@ impl SmallPeer {
             directory,
         }
     }
+
+    fn make_disk_low(&self) {
+        std::fs::write(self.directory.path().join("filler"), vec![1; 305 << 20]).unwrap();
+        wait_for("a low disk", || {
+            self.node.status()["trash"]["available_bytes"] == 0
+        });
+    }
 }
 
 #[test]
@@ -503,14 +510,23 @@ fn undo_on_a_low_disk_keeps_its_values_and_those_that_it_replaces() {
         run(node, &format!("put {key} new"));
     }
     run(node, "undo /first --overwrite");
-    std::fs::write(peer.directory.path().join("filler"), vec![1; 305 << 20]).unwrap();
-    wait_for("a low disk", || {
-        node.status()["trash"]["available_bytes"] == 0
-    });
+    peer.make_disk_low();
     run(node, "undo /second --overwrite");
     for key in ["/first", "/second"] {
         assert_eq!(run(node, &format!("get {key}")), "old");
         let values = lost(node, key).into_iter().filter_map(|lost| lost.value);
         assert_eq!(values.collect::<Vec<_>>(), ["old", "new"]);
     }
+}
+
+#[test]
+#[ignore = "needs root to mount a file system"]
+fn undo_that_finds_nothing_leaves_the_limits_in_force() {
+    let peer = SmallPeer::new();
+    let node = &peer.node;
+    run(node, "put /k value");
+    fails(node, "undo /typo", 1);
+    peer.make_disk_low();
+    run(node, "rm /k");
+    fails(node, "undo /k", 1);
 }
