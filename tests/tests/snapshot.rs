@@ -45,6 +45,9 @@ async fn node_behind_the_history_converges_by_snapshot_under_load() {
     let (c, db_c) = open(dirs[2].path(), true).await;
     connect(&b, &a).await;
     connect(&c, &a).await;
+    // A late newcomer would take a snapshot. If it closed before releasing the view, that would keep the sender from compacting.
+    put(&db_a, "/first", "1").await;
+    converge(&[&db_a, &db_b, &db_c]).await;
     for n in 0..300 {
         put(
             &db_a,
@@ -75,7 +78,6 @@ async fn node_behind_the_history_converges_by_snapshot_under_load() {
     }
     converge(&[&db_a, &db_b]).await;
     // The size limit overrides retention for the offline peer.
-
     for db in [&db_a, &db_b] {
         assert_eq!(
             db.compact(&ALL_HISTORY, |_| {}).await.unwrap().kept_bytes,
