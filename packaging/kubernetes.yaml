@@ -65,7 +65,7 @@ spec:
                 matchLabels: {app.kubernetes.io/name: kvdb}
       containers:
         - name: kvdb
-          image: kvdb:0.8.0
+          image: kvdb:0.9.0
           args: [up]
           env:
             # IPv4 and IPv6. Remove these two if the machines' kernel has IPv6 disabled.

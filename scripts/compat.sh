@@ -19,7 +19,7 @@
 # dependencies. Its binary and API description are cached there under compat/, as is cargo-semver-checks.
 set -euo pipefail
 
-RELEASES=(d7badaa 98b8e6a a216ce64 c31955cd 8b202d63 f373062b c3fb775d)
+RELEASES=(d7badaa 98b8e6a a216ce64 c31955cd 8b202d63 f373062b c3fb775d 481e9acf)
 readonly LATEST=${RELEASES[-1]}
 if [ "${2:-}" = latest ]; then RELEASES=("$LATEST"); elif [ $# -gt 1 ]; then RELEASES=("${@:2}"); fi
 # Must read the rustdoc JSON of the toolchain.

@@ -25,7 +25,7 @@ from ._transfer import FileVersion, Uploaded
 from ._trash import LostValue, SkippedKey, Undone
 from ._watch import AsyncWatch
 
-__version__ = "0.8.0"
+__version__ = "0.9.0"
 
 # Without a handler, Python would print warnings in a program that has not set up logging.
 logging.getLogger("kvdb").addHandler(logging.NullHandler())
