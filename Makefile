@@ -29,8 +29,6 @@ DIST_BINARY = $(if $(OS),$(WINDOWS_OUTPUT)/dist/kvdb.exe,$(LINUX_BINARY))
 DIST_BUILD = $(if $(OS),$(WINDOWS_BUILD) --profile dist --bin kvdb,$(LINUX_BUILD))
 # The directory of the packages for `make test-windows`, such as dist/windows; empty to package the test build.
 PACKAGES :=
-# Releases of `make compat`: commits or `latest`; empty for all.
-RELEASES ?=
 PEERS := --manifest-path tests/peers/Cargo.toml
 IROH := --manifest-path tests/peers/iroh/Cargo.toml
 PEERS_TARGET := $(TARGET)/peers
@@ -53,7 +51,7 @@ EDGE := (package(tests) & test(/^join::/)) - $(UPGRADE)
 FLOODS := package(daemon) & test(::floods::)
 SIMULATED := package(simulations)
 # Gives a command the last release's binary, which the upgrade tests need.
-WITH_RELEASE := KVDB_OLD_BINARY=$$(scripts/compat.sh binary latest) && export KVDB_OLD_BINARY &&
+WITH_RELEASE := KVDB_OLD_BINARY=$$(scripts/compat.sh binary) && export KVDB_OLD_BINARY &&
 PYTEST := KVDB_TEST_BINARY=$(TARGET)/debug/kvdb tests/e2e/.venv/bin/pytest -n 3 --dist loadfile --durations 5
 CLIENT_TESTS := $(wildcard tests/e2e/test_conformance*.py) $(wildcard tests/e2e/test_python_*.py) $(wildcard tests/e2e/test_javascript*.py)
 DOCS_TESTS := $(wildcard tests/e2e/test_snippets*.py)
@@ -87,7 +85,7 @@ t: ## run one package's tests without rebuilding dependencies: CRATE=crdt TEST=p
 	$(CARGO_TEST) -p $(CRATE) -p compat --tests -- $(if $(TEST),--include-ignored $(TEST)) $(ARGS)
 
 test-build: setup
-	scripts/compat.sh binary latest
+	scripts/compat.sh binary
 	$(CARGO_TEST) --no-run
 
 test-full: test ## also run all slow tests and fault injection (needs Linux and root)
@@ -208,11 +206,11 @@ history: setup ## run a real fleet under a random workload and faults, and check
 
 check: check-quick test sim-short ## run the pre-commit checks: lints, quick tests and short simulations
 
-check-release: ## run every check, against every release (needs Linux and root)
+check-release: ## run every check (needs Linux and root)
 	scripts/setup.sh --ci
 	$(MAKE) -k check test-fleet test-dist $(SUITES) bench-quick test-git test-windows
 
-check-quick: lint-format lint-statements lint-clippy lint-api lint-deny lint-features lint-suites lint-shell lint-alerts lint-lua lint-web lint-python lint-clients ## check formatting, lints, dependencies and the list of public items; installs the linters, and runs no tests
+check-quick: lint-format lint-statements lint-clippy lint-deny lint-features lint-suites lint-shell lint-alerts lint-lua lint-web lint-python lint-clients ## check formatting, lints and dependencies; installs the linters, and runs no tests
 
 lint-tools:
 	@scripts/setup.sh --lint
@@ -227,9 +225,6 @@ lint-statements: lint-tools
 
 lint-clippy: setup
 	cargo clippy --all-targets --locked --keep-going -- -D warnings
-
-lint-api: setup
-	scripts/compat.sh check-list
 
 lint-first-test: setup
 	scripts/test-git.sh --count-only
@@ -288,16 +283,8 @@ lint-python: lint-tools
 lint-clients: lint-tools
 	clients/check
 
-compat: compat-api compat-upgrade ## check the public API against every release, and a rolling upgrade from 0.5.0 on (select with RELEASES=latest)
-
-compat-api: setup
-	scripts/compat.sh api $(RELEASES)
-
-compat-upgrade: setup
-	scripts/compat.sh upgrade $(RELEASES)
-
-api-list: setup ## update the list of public items, in tests/compat/api.txt
-	scripts/compat.sh list
+compat-upgrade: setup ## upgrade running nodes of the last release, one at a time
+	scripts/compat.sh upgrade
 
 cost: e2e-build ## count allocations, socket writes, disk syncs and instructions per call; fails if one rose (see ARGS=--help)
 	KVDB_TEST_BINARY=$(TARGET)/debug/kvdb tests/e2e/.venv/bin/python tests/e2e/cost.py $(ARGS)

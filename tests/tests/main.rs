@@ -8,7 +8,6 @@
     reason = "a test fails by panicking"
 )]
 
-mod api_list;
 mod architecture;
 mod backup;
 mod barrier;

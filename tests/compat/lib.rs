@@ -1,0 +1,1 @@
+//! Empty. `make t` selects this package for the features of its dependencies; see `Cargo.toml`.
