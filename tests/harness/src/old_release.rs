@@ -3,13 +3,11 @@
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
-use crate::{command, program, stdout};
+use crate::program;
 
 /// The `kvdb` binary that the variable `KVDB_OLD_BINARY` names.
 pub struct OldRelease {
     program: PathBuf,
-    major: u32,
-    minor: u32,
 }
 
 impl OldRelease {
@@ -29,21 +27,10 @@ impl OldRelease {
             program(),
             "KVDB_OLD_BINARY names the build under test"
         );
-        let version = stdout(command(&path).arg("--version"));
-        let mut numbers = version.trim_start_matches("kvdb ").split('.');
-        let mut number = || numbers.next().unwrap().parse().expect(&version);
-        Self {
-            program: path,
-            major: number(),
-            minor: number(),
-        }
+        Self { program: path }
     }
 
     pub fn program(&self) -> &Path {
         &self.program
-    }
-
-    pub fn is_before(&self, major: u32, minor: u32) -> bool {
-        (self.major, self.minor) < (major, minor)
     }
 }

@@ -15,12 +15,8 @@ const CALM: Range<Duration> = Duration::from_secs(3)..Duration::from_millis(4_50
 
 /// A run of three members that consists only of their upgrades.
 fn short_upgrade(release: &OldRelease) -> Args {
-    // Earlier releases have known faults in retries and expired puts. Contending clients would starve the unoptimized old binary.
-    let features = if release.is_before(0, 7) {
-        "plain,counters,confirmed-reads,watches"
-    } else {
-        "plain,counters,confirmed-reads,watches,ttl,retries"
-    };
+    // Contending clients would starve the unoptimized old binary.
+    let features = "plain,counters,confirmed-reads,watches,ttl,retries";
     let mut args = Args::parse_from(["history", "--seed=0", "--seconds=0", "--features", features]);
     args.upgrade_from = Some(release.program().to_owned());
     args.out.push("upgrade");

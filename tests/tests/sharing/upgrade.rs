@@ -16,15 +16,6 @@ fn new_peer() -> Node {
     node
 }
 
-fn is_upgraded(node: &Node) -> bool {
-    node.program == program()
-}
-
-/// Release 0.6.0 has no revocations, and cannot read a ticket that names other writers.
-fn is_from_0_6() -> bool {
-    OldRelease::get().is_before(0, 7)
-}
-
 fn upgrade(node: &mut Node) {
     node.stop();
     node.program = program();
@@ -76,17 +67,6 @@ fn writes_flow_and_an_old_ticket_admits_after_each_step() {
         assert_group(&writers, &[&nodes[2]]);
         assert_removed(&nodes[3]);
         assert_eq!(run(&nodes[3], "ls"), kept);
-        let note = output(&mut nodes[2].cli(&["subscribers", "notes"]), "").stderr;
-        let note = String::from_utf8_lossy(&note);
-        assert_eq!(
-            note.contains("still on kvdb 0.6.0"),
-            is_from_0_6(),
-            "{note}"
-        );
-        let id = newcomers.last().unwrap().peer_id();
-        let mut warnings = note.lines().filter(|it| it.contains("still on kvdb"));
-        let is_named = warnings.any(|it| it.contains(&id[id.len() - 8..]));
-        assert_eq!(is_named, is_from_0_6() && is_newcomer_old, "{note}");
     }
 }
 
@@ -114,7 +94,7 @@ fn assert_revoked(bearer: &Node, ticket: &str) {
 }
 
 #[test]
-#[ignore = "needs the binary of release 0.7.0 or later"]
+#[ignore = "needs the binary of a release"]
 fn old_and_new_writers_honour_each_others_vouchers_and_revocations() {
     let mut old = old_peer();
     let mut new = old_peer();
@@ -142,15 +122,6 @@ fn change_rights_while_upgrading(order: [usize; 4]) {
         let [first, second, reader, node] = &nodes;
         assert_group(&[first, second], &[reader]);
         assert_removed(node);
-        let names_writers = [first, second, reader].into_iter().all(is_upgraded);
-        if is_from_0_6() && names_writers && !is_upgraded(node) {
-            let refused = output(
-                &mut node.cli(&["subscribe", &run(first, "share notes")]),
-                "",
-            );
-            assert_eq!(refused.status.code(), Some(2));
-            continue;
-        }
         for (admits, restricts) in [(second, first), (first, second)] {
             subscribe(node, &run(admits, "share notes"));
             assert_group(&[first, second, node], &[reader]);
