@@ -283,6 +283,9 @@ lint-python: lint-tools
 lint-clients: lint-tools
 	clients/check
 
+compat-manual: e2e-build ## run the programs and commands of the last release's manual against this checkout (needs Linux and root)
+	$(PYTEST) -n 0 tests/e2e/released/test_manual.py
+
 compat-upgrade: setup ## upgrade running nodes of the last release, one at a time
 	scripts/compat.sh upgrade
 

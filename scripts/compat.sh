@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
 # Checks this checkout against the last release.
 #
-#   compat.sh binary    builds the release's `kvdb` unless it is cached, and prints its path
-#   compat.sh upgrade   a running fleet of the release is upgraded under writes and loses no confirmed write;
-#                       its edge replicas keep their grants and their offline writes;
-#                       a ticket group keeps syncing and keeps its rights and tickets
+#   compat.sh binary       builds the release's `kvdb` unless it is cached, and prints its path
+#   compat.sh manual DIR   writes the release's user pages and Rust examples to a directory, for `make compat-manual`
+#   compat.sh upgrade      a running fleet of the release is upgraded under writes and loses no confirmed write;
+#                          its edge replicas keep their grants and their offline writes;
+#                          a ticket group keeps syncing and keeps its rights and tickets
 #
 # KVDB_OLD_BINARY names the `kvdb` that `upgrade` starts from; without it the binary is built from git.
 # The release is built in the usual target directory with this checkout's dev profile, so that it shares RocksDB and most other
@@ -50,6 +51,11 @@ build_release() {
   mv "$CACHE/kvdb.partial" "$CACHE/kvdb"
 }
 
+manual() {
+  require_release
+  git -C "$ROOT" archive "$RELEASE" README.md docs hoarder/examples daemon/client/examples ':!docs/design' | tar -x -m -C "$1"
+}
+
 upgrade() {
   local old=${KVDB_OLD_BINARY:-$CACHE/kvdb}
   [ -n "${KVDB_OLD_BINARY:-}" ] || build_release
@@ -58,11 +64,12 @@ upgrade() {
   KVDB_OLD_BINARY=$(realpath "$old") "$ROOT/scripts/nextest" 'test(upgrade::)' --test tests --bin history
 }
 
-case "$*" in
-  binary)
+case "$#:${1:-}" in
+  1:binary)
     build_release >&2
     echo "$CACHE/kvdb"
     ;;
-  upgrade) upgrade ;;
-  *) die 'usage: compat.sh binary|upgrade' ;;
+  2:manual) manual "$2" ;;
+  1:upgrade) upgrade ;;
+  *) die 'usage: compat.sh binary | manual DIR | upgrade' ;;
 esac

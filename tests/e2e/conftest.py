@@ -11,8 +11,8 @@ from playwright.sync_api import Browser, Page, expect, sync_playwright
 from cluster import TIMEOUT, Cluster, Node, program
 from conformance.packages import Packages
 
-# scripts/test-windows.sh runs these under Wine.
-collect_ignore = ["windows"]
+# scripts/test-windows.sh runs the first under Wine, and `make compat-manual` the second.
+collect_ignore = ["windows", "released"]
 
 # Playwright itself turns off background networking, updates and sync.
 CHROMIUM_FLAGS = ["--disable-gpu", "--disable-quic", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"]

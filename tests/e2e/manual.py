@@ -1,18 +1,25 @@
 """Reads and checks the code blocks of the manual."""
 
+import os
 import re
 import sys
 from pathlib import Path
 
 from cluster import ROOT, run
 
+# released/test_manual.py sets the variable to a directory with the last release's manual.
+DOCS = Path(os.environ.get("KVDB_TEST_MANUAL", ROOT)) / "docs"
+
+
+def parse(text: str) -> list[tuple[str, str]]:
+    """The language and the code of each block."""
+    return re.findall(r"^```(\w+)[\w,]*\n(.*?)^```", text, re.DOTALL | re.MULTILINE)
+
 
 def blocks(page: str, until: str | None = None) -> list[tuple[str, str]]:
-    """The language and the code of each block of a page in docs/, or of its part before the heading `until`."""
-    text = (ROOT / "docs" / page).read_text()
-    if until is not None:
-        text = text[: text.index(until)]
-    return re.findall(r"^```(\w+)\n(.*?)^```", text, re.DOTALL | re.MULTILINE)
+    """The blocks of a page in docs/, or of its part before the heading `until`."""
+    text = (DOCS / page).read_text()
+    return parse(text if until is None else text[: text.index(until)])
 
 
 def code(page: str, language: str) -> list[str]:

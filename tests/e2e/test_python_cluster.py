@@ -1,7 +1,6 @@
 """The test cluster of the Python client, and its fixture."""
 
 import os
-import re
 import signal
 import subprocess
 import sys
@@ -12,6 +11,7 @@ import kvdb
 import pytest
 from kvdb import _pytest
 
+import manual
 from cluster import BINARY, ROOT, TIMEOUT, is_listening, program, run, wait_until
 
 Start = Callable[..., kvdb.Cluster]
@@ -103,7 +103,7 @@ def test_cluster_listens_on_loopback_and_ends_with_its_program(data: Path) -> No
 
 
 def test_example_in_the_manual_passes(tmp_path: Path) -> None:
-    (example,) = re.findall(r"^```python\n(.*?)^```", (ROOT / "docs/testing.md").read_text(), re.DOTALL | re.MULTILINE)
+    (example,) = manual.code("testing.md", "python")
     (tmp_path / "test_it.py").write_text(example)
     variables = {name: os.environ[name] for name in ("PATH", "PYTHONPATH")} | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     run(sys.executable, "-m", "pytest", "-p", "kvdb._pytest", "test_it.py", cwd=tmp_path, **variables)

@@ -21,9 +21,18 @@ pub(super) fn root() -> PathBuf {
     Path::new(&package).parent().unwrap().to_owned()
 }
 
+/// A directory with the last release's manual, if that is to be checked instead of today's.
+pub(super) fn released_manual() -> Option<PathBuf> {
+    std::env::var_os("KVDB_TEST_MANUAL").map(PathBuf::from)
+}
+
+fn manual_root() -> PathBuf {
+    released_manual().unwrap_or_else(root)
+}
+
 impl Page {
     pub(super) fn read(path: impl AsRef<Path>) -> Self {
-        let path = root().join(path);
+        let path = manual_root().join(path);
         let text = fs::read_to_string(&path).unwrap();
         let mut page = Self {
             path,
@@ -32,11 +41,11 @@ impl Page {
         };
         let mut lines = text.split_inclusive('\n');
         while let Some(line) = lines.next() {
-            match line.strip_prefix("```") {
+            match line.trim_start().strip_prefix("```") {
                 Some(language) => {
                     let code = lines
                         .by_ref()
-                        .take_while(|line| !line.starts_with("```"))
+                        .take_while(|line| !line.trim_start().starts_with("```"))
                         .collect();
                     page.blocks.push(CodeBlock {
                         language: language.trim().to_owned(),
@@ -51,7 +60,7 @@ impl Page {
 
     pub(super) fn all() -> Vec<Self> {
         let mut pages = Vec::new();
-        let mut directories = vec![root()];
+        let mut directories = vec![manual_root()];
         while let Some(directory) = directories.pop() {
             for entry in fs::read_dir(directory).unwrap().map(Result::unwrap) {
                 let path = entry.path();
@@ -68,7 +77,23 @@ impl Page {
                 }
             }
         }
-        assert!(!pages.is_empty(), "no Markdown under {}", root().display());
+        assert!(
+            !pages.is_empty(),
+            "no Markdown under {}",
+            manual_root().display()
+        );
+        pages
+    }
+
+    /// The README and the manual, without the design pages, and without the upgrade steps, which name what has been removed.
+    pub(super) fn for_users() -> Vec<Self> {
+        let root = manual_root();
+        let mut pages = Self::all();
+        pages.retain(|page| {
+            let path = page.path.strip_prefix(&root).unwrap();
+            let is_manual = path.starts_with("docs") || path == Path::new("README.md");
+            is_manual && !path.starts_with("docs/design") && !path.ends_with("upgrade.md")
+        });
         pages
     }
 

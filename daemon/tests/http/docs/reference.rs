@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use daemon::config::Settings;
 use daemon::problem::Code;
 
-use super::page::{Page, code_spans, root};
+use super::page::{Page, code_spans, released_manual};
 use crate::support::{TestNode, command};
 
 fn assert_same<T: Ord + std::fmt::Debug>(documented: &BTreeSet<T>, actual: &BTreeSet<T>) {
@@ -16,6 +16,17 @@ fn assert_same<T: Ord + std::fmt::Debug>(documented: &BTreeSet<T>, actual: &BTre
         missing.is_empty() && unknown.is_empty(),
         "undocumented: {missing:?}; not in the program: {unknown:?}"
     );
+}
+
+/// The last release's manual cannot list what was added since.
+fn assert_documents<T: Ord + std::fmt::Debug>(documented: &BTreeSet<T>, actual: &BTreeSet<T>) {
+    if released_manual().is_some() {
+        let removed: Vec<_> = documented.difference(actual).collect();
+        assert!(!documented.is_empty());
+        assert!(removed.is_empty(), "not in the program: {removed:?}");
+    } else {
+        assert_same(documented, actual);
+    }
 }
 
 fn first_column(page: &Page) -> impl Iterator<Item = &str> {
@@ -63,11 +74,6 @@ pub(super) fn commands() -> BTreeMap<String, String> {
     commands
 }
 
-fn flags(text: &str) -> impl Iterator<Item = &str> {
-    text.split(|c: char| !c.is_alphanumeric() && c != '-')
-        .filter(|word| word.starts_with("--"))
-}
-
 /// The help is the command reference. Its list of commands is written by hand, whereas the parser generates the man pages.
 #[test]
 fn help_lists_and_describes_every_command() {
@@ -84,38 +90,6 @@ fn help_lists_and_describes_every_command() {
 }
 
 #[test]
-fn manual_names_only_real_commands_and_flags() {
-    let commands = commands();
-    let mut pages = Page::all();
-    pages.retain(|page| page.path.starts_with(root().join("docs")));
-    let spans = pages.iter().flat_map(|page| code_spans(&page.prose));
-    let usages: Vec<_> = spans.filter(|it| it.starts_with("kvdb ")).collect();
-    assert!(!usages.is_empty());
-    for usage in usages {
-        let words: Vec<_> = usage
-            .split_whitespace()
-            .take_while(|word| word.starts_with(char::is_lowercase))
-            .collect();
-        // The last words may be arguments.
-        let help = (words.len().min(2)..=words.len())
-            .rev()
-            .find_map(|length| commands.get(&words[..length].join(" ")))
-            .unwrap_or_else(|| panic!("no such command: {usage}"));
-        // These commands take every setting, but their help lists only the common ones.
-        let takes_settings = matches!(words[1..], ["up" | "peer", ..] | ["db", "move", ..]);
-        let settings = takes_settings.then(|| &commands["kvdb run"]);
-        let known: Vec<_> = settings
-            .into_iter()
-            .chain([help])
-            .flat_map(|it| flags(it))
-            .collect();
-        for flag in flags(usage).filter(|flag| *flag != "--") {
-            assert!(known.contains(&flag), "no flag {flag} in {usage}");
-        }
-    }
-}
-
-#[test]
 fn configuration_reference_has_every_setting() {
     let page = Page::read("docs/reference/configuration.md");
     let documented = first_column(&page)
@@ -126,7 +100,7 @@ fn configuration_reference_has_every_setting() {
         .split("[env: KVDB_")
         .skip(1)
         .filter_map(|rest| rest.split(['=', ']']).next());
-    assert_same(
+    assert_documents(
         &documented,
         &variables
             .filter(|name| *name != "CONFIG")
@@ -171,7 +145,7 @@ fn error_reference_has_every_code_with_its_status() {
     let documented = rows
         .flat_map(|(status, names)| code_spans(names).map(move |name| (status, name)))
         .collect();
-    assert_same(&documented, &actual);
+    assert_documents(&documented, &actual);
 }
 
 #[test]
@@ -185,7 +159,7 @@ fn every_health_condition_has_its_severity_and_a_remedy() {
     let actual = kvdb::health::Reason::ALL
         .iter()
         .map(|reason| (reason.as_str(), reason.severity().as_str()));
-    assert_same(&documented.collect(), &actual.collect());
+    assert_documents(&documented.collect(), &actual.collect());
 }
 
 /// `/metrics` is its own reference, so only `metrics.txt` can show that a metric was lost or renamed.

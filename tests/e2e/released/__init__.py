@@ -1,0 +1,1 @@
+"""Tests of the last release's manual, which `make compat-manual` runs."""
