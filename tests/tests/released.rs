@@ -1,14 +1,19 @@
 //! Data directories and backups written by the releases keep opening. `scripts/golden.sh` generated them and describes them.
 
+mod admission;
+mod carried;
+mod files;
+
 use std::fs;
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Output;
+use std::sync::{Mutex, PoisonError};
 use std::time::SystemTime;
 
 use crdt::ballots::Ballots;
-use crdt::internal::{retried_id, settled_id};
+use crdt::internal::{fence_id, retried_id, settled_id};
 use crdt::{Key, RequestId, Row, View as _};
 use harness::{Clock, Node, wait_for};
 use hoarder::group::Ticket;
@@ -71,7 +76,11 @@ const V0_7: Release = Release {
     commit: "c3fb775d",
     ..V0_6
 };
-const RELEASES: [Release; 7] = [V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7];
+const V0_8: Release = Release {
+    commit: "481e9acf",
+    ..V0_7
+};
+const RELEASES: [Release; 8] = [V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8];
 
 /// This release and all later ones.
 fn since(first: Release) -> impl Iterator<Item = Release> {
@@ -553,9 +562,11 @@ fn stores_keep_their_touches_ballots_and_request_records() {
             assert!(ballots.unfinished().is_none());
 
             let request = |byte| view.request(&RequestId([byte; 16])).unwrap().unwrap();
+            // From 0.8.0 on, the holders agree on a put with the caller's request id, so its block starts with `#ballots`.
+            let is_agreed = since(V0_8).any(|later| later.commit == release.commit);
             assert_eq!(
                 (request(1).dot, request(1).ops),
-                (dot(&row("/requested")), vec![0])
+                (dot(&row("/requested")), vec![is_agreed.into()])
             );
             assert!(request(2).ops.is_empty(), "a delete that found nothing");
         }
@@ -564,7 +575,7 @@ fn stores_keep_their_touches_ballots_and_request_records() {
 
 /// Reads the stores without a node, for the same reason.
 #[test]
-fn stores_keep_their_settlements() {
+fn stores_keep_their_settlements_and_fences() {
     for release in since(V0_7) {
         for number in 1..=3 {
             let node = release.node(&format!("fleet/node-{number}"), "data");
@@ -575,9 +586,14 @@ fn stores_keep_their_settlements() {
                 let block_of = |id| view.request(&id).unwrap().map(|record| record.dot);
                 for (byte, key) in (3..).zip(["deleted", "replaced", "expiring"]) {
                     let key = Key::parse(&format!("/settled/{key}")).unwrap();
-                    let settlement = block_of(settled_id(RequestId([byte; 16])));
-                    assert!(settlement.is_some(), "{name} {key}");
-                    assert_eq!(block_of(retried_id(&key)), settlement, "{name} {key}");
+                    let request = RequestId([byte; 16]);
+                    if release.commit == V0_7.commit {
+                        let settlement = block_of(settled_id(request));
+                        assert!(settlement.is_some(), "{name} {key}");
+                        assert_eq!(block_of(retried_id(&key)), settlement, "{name} {key}");
+                    } else {
+                        assert!(block_of(fence_id(request)).is_some(), "{name} {key}");
+                    }
                 }
             }
         }
@@ -624,10 +640,14 @@ fn backups_of_a_configured_fleet_restore_with_new_identities() {
 }
 
 /// Reserves the recorded ports of the groups until the result is dropped.
-fn reserve_group_ports() -> TcpListener {
-    wait_for("the recorded ports", || {
+fn reserve_group_ports() -> impl Sized {
+    // The tests of this process queue without a timeout. The listener keeps other processes out, and is dropped first.
+    static QUEUE: Mutex<()> = Mutex::new(());
+    let turn = QUEUE.lock().unwrap_or_else(PoisonError::into_inner);
+    let listener = wait_for("the recorded ports", || {
         TcpListener::bind(("127.0.0.1", GROUP_PORT - 1))
-    })
+    });
+    (listener, turn)
 }
 
 #[track_caller]
