@@ -55,6 +55,8 @@ pub(super) fn run(args: &RelayArgs) -> Result<(), Failure> {
         .ok_or_else(|| {
             Failure::bad_input(format!("{USER_DATA_VARIABLE} is not set; give --data-dir"))
         })?;
+    // A peer may use the directory later. If this fails, so does the relay's start, which reports the cause.
+    drop(kvdb_platform::fs::create_private_dir(directory));
     let mut sockets = vec![
         args.listen
             .unwrap_or((Ipv4Addr::UNSPECIFIED, DEFAULT_PORT).into()),

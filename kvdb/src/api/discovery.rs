@@ -95,7 +95,7 @@ pub async fn open_relay(
     listen: &[SocketAddr],
     host: Option<&str>,
 ) -> Result<RelayServer, OpenError> {
-    std::fs::create_dir_all(directory).map_err(|error| OpenError::Identity {
+    kvdb_platform::fs::create_private_dir(directory).map_err(|error| OpenError::Identity {
         path: identity::path(directory),
         reason: error.to_string(),
     })?;

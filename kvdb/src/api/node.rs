@@ -881,7 +881,7 @@ fn open_directory(
     directories: &[PathBuf],
     options: &StoreOptions,
 ) -> Result<OpenedDirectory, OpenError> {
-    std::fs::create_dir_all(data_dir).map_err(|source| OpenError::Directory {
+    kvdb_platform::fs::create_private_dir(data_dir).map_err(|source| OpenError::Directory {
         path: data_dir.to_owned(),
         source,
     })?;

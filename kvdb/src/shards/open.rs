@@ -289,7 +289,7 @@ fn open_one(
             directory: directory.to_owned(),
         });
     }
-    std::fs::create_dir_all(directory).map_err(unusable)?;
+    kvdb_platform::fs::create_private_dir(directory).map_err(unusable)?;
     let store = RocksStore::open(&path, options)?;
     // If this fails, the next backup reports it.
     let _ = markers::remove_checkpoint(&directory.join(markers::CHECKPOINT));

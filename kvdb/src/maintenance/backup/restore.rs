@@ -328,7 +328,7 @@ fn begin(directory: &Path) -> Result<(), BackupError> {
     let marker = directory.join(RESTORING);
     let io = failed(directory);
     let begin = || {
-        fs::create_dir_all(directory)?;
+        kvdb_platform::fs::create_private_dir(directory)?;
         if !marker.exists() && !is_empty(directory, &[])? {
             return Ok(false);
         }
