@@ -1,7 +1,8 @@
-//! Socket options, notice of network changes, and the system's certificate authorities.
+//! Socket options, the users of local connections, notice of network changes, and the system's certificate authorities.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use rustls::pki_types::CertificateDer;
@@ -12,6 +13,8 @@ use crate::log_once;
 use crate::system::net as system;
 #[cfg(target_os = "linux")]
 pub use crate::system::net::NetworkChanges;
+#[cfg(target_os = "linux")]
+use crate::system::sock_diag::UserLookup;
 
 /// Whether the socket of [`bind_multicast`] also receives unicast packets, which may come from any network.
 pub const MULTICAST_SOCKET_GETS_UNICAST: bool = cfg!(windows);
@@ -30,6 +33,49 @@ impl NetworkChanges {
     /// Waits for a notification.
     pub async fn next(&self) {
         std::future::pending::<()>().await;
+    }
+}
+
+/// The user at the other end of a connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LocalUser {
+    /// The user of this process, or root.
+    OwnOrRoot,
+    /// Any other user.
+    Other,
+}
+
+/// Asks the system which user has opened a loopback connection. Only Linux is asked.
+pub struct LocalUsers(Option<Mutex<UserLookup>>);
+
+impl LocalUsers {
+    /// Takes its file descriptor now, so that lookups still work when none is left.
+    pub fn open() -> Self {
+        let opened = UserLookup::open().inspect_err(|error| {
+            log_once!(info, %error, "cannot ask the system which user has opened a connection; every client will need a token");
+        });
+        Self(opened.ok().map(Mutex::new))
+    }
+
+    /// The user at the other end of an accepted connection; `None` if the system gives no certain answer. Does not block.
+    pub fn of(&self, connection: &TcpStream) -> Option<LocalUser> {
+        let client = connection.peer_addr().ok()?.ip().to_canonical();
+        let lookup = self.0.as_ref().filter(|_| client.is_loopback())?;
+        lookup.lock().ok()?.user_of(connection)
+    }
+}
+
+#[cfg(not(target_os = "linux"))]
+enum UserLookup {}
+
+#[cfg(not(target_os = "linux"))]
+impl UserLookup {
+    fn open() -> io::Result<Self> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    fn user_of(&mut self, _connection: &TcpStream) -> Option<LocalUser> {
+        match *self {}
     }
 }
 

@@ -11,4 +11,6 @@ pub(crate) mod process;
 pub(crate) mod service;
 #[cfg(feature = "program")]
 pub(crate) mod signals;
+#[cfg(all(feature = "net", target_os = "linux"))]
+pub(crate) mod sock_diag;
 pub(crate) mod terminal;
