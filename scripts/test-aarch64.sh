@@ -33,6 +33,7 @@ unset "${!KVDB_@}"
 ip link set lo up
 trap '[ $? -eq 0 ] || tail -n 20 ./*.log >&2' EXIT
 pids=()
+directories=()
 
 await() {
   local deadline=$((SECONDS + 120))
@@ -54,6 +55,7 @@ start() {
   "$work/$1" run --data-dir "$3" --databases '' --http-listen "127.0.0.1:$((7300 + $2))" \
     --p2p-listen "/ip4/127.0.0.1/tcp/$((7305 + $2))" "${@:4}" >"node-$2.log" 2>&1 &
   pids+=($!)
+  directories[$2]=$3
   await grep '^ready ' "node-$2.log"
 }
 
@@ -64,7 +66,8 @@ stop_nodes() {
   pids=()
 }
 
-at() { KVDB_SERVER=127.0.0.1:$((7300 + $1)) "$work/aarch64" "${@:2}"; }
+# The emulator does not tell a node which user has connected, so the CLI needs the token in its directory.
+at() { KVDB_DATA_DIR=${directories[$1]} KVDB_SERVER=127.0.0.1:$((7300 + $1)) "$work/aarch64" "${@:2}"; }
 
 has_value() { [ "$(at "$1" get "$2" --db demo)" = "$3" ]; }
 
@@ -136,6 +139,7 @@ fleet() {
 python_nodes() {
   ./x86-64 up --data-dir office --http-listen 127.0.0.1:7301 --p2p-listen /ip4/127.0.0.1/tcp/7306 --databases demo >office.log 2>&1 &
   pids+=($!)
+  directories[1]=office
   await at 1 put /price 7 --db demo
   INVITATION=$(at 1 invite --replica demo) PYTHONPATH=wheel venv/bin/python - <<'END'
 import os

@@ -133,7 +133,8 @@ stop_service
 unit=/lib/systemd/system/kvdb-peer.service
 systemd-analyze verify --man=no --recursive-errors=no $unit
 start_service
-[[ $(/usr/bin/kvdb share notes) = kvdbticket* ]]
+token=$(/usr/bin/kvdb token create root --scope read,write,admin --require-tokens --server 127.0.0.1:7070)
+[[ $(KVDB_TOKEN=$token setpriv --reuid 65534 --regid 65534 --clear-groups /usr/bin/kvdb share notes) = kvdbticket* ]]
 MAINPID=$service sh -ec "$(setting ExecReload)"
 stop_service
 [ -s "/var/lib/$(setting StateDirectory)/identity.key" ]
@@ -148,7 +149,7 @@ as_user=(env -i -C / HOME=/run/home NOTIFY_SOCKET=/run/notify setpriv --reuid kv
 service=$!
 await grep READY=1 notifications
 "${as_user[@]}" /usr/bin/kvdb put /diary mine
-[[ $(/usr/bin/kvdb get /diary 2>&1) = *'is private'* ]]
+[[ $(setpriv --reuid 65534 --regid 65534 --clear-groups /usr/bin/kvdb get /diary 2>&1) = *'another user runs this node'* ]]
 "${as_user[@]}" sh -ec "$(setting ExecReload | head -n 1)"
 stop_service
 

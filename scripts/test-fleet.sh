@@ -32,7 +32,8 @@ up() {
   await grep '^ready ' "$1.out"
 }
 
-at() { KVDB_SERVER=$(awk '/^ready /{print $2}' "$1.out") "${binary[$1]}" "${@:2}"; }
+# The directory has the token, for a node that cannot tell users apart, as on Windows.
+at() { KVDB_DATA_DIR=$1 KVDB_SERVER=$(awk '/^ready /{print $2}' "$1.out") "${binary[$1]}" "${@:2}"; }
 
 is_grown() { at "$1" placement default --json | jq -e '.databases[0] | .holders == 3 and (.ready | length) == 3'; }
 

@@ -32,8 +32,8 @@ pub enum ServeError {
     Listen(SocketAddr, #[source] std::io::Error),
 }
 
-/// Serves a node on a loopback address, until the server is stopped or dropped. Unless the node or its fleet has tokens, every
-/// local user has full access. A member that was served stops only on [`Kvdb::close`].
+/// Serves a node on a loopback address, until the server is stopped or dropped. Unless the node or its fleet has tokens, it
+/// serves only this program's user and root. A member that was served stops only on [`Kvdb::close`].
 ///
 /// # Errors
 /// The address is malformed, in use, or not on loopback.

@@ -1,87 +1,53 @@
-//! The files through which the CLI finds its user's node: the node's URL if it has left its default port, and a private node's token.
+//! Writes the files through which the CLI and the clients find their user's node: its URL, its token and its process id.
 //!
-//! The node locks the file `running` for as long as it listens. The CLI uses neither file without that lock, so it does not send the
-//! token to a program that has taken the port of a stopped node. The token ends with its run in any case. The file `running` stays after a
-//! stop, so that the CLI can warn that it no longer talks to this node.
+//! The node locks the file `running` for as long as it listens. Clients use none of the files without that lock, so they do not send
+//! the token to a program that has taken the port of a stopped node. The token ends with its run in any case.
 
-use std::fs::{File, TryLockError};
+use std::fs::File;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
+use kvdb_client::local::{RUNNING, TOKEN};
 use kvdb_platform::fs::{Existing, lock_readable, open_private};
 
-/// The token and a line break.
-pub(crate) const TOKEN: &str = "token";
 /// The page with which `kvdb console` gives the token to a browser.
 pub(crate) const CONSOLE_PAGE: &str = "console.html";
-/// The URL, optionally [`MOVED`], and a line break.
-const RUNNING: &str = "running";
-const MOVED: &str = " moved";
+/// The process id and a line break, for the JavaScript client, which cannot test a lock.
+const PID: &str = "pid";
 
-/// A node that is running. It has no `Debug`, because of the token.
-pub(crate) struct LocalNode {
-    pub(crate) directory: PathBuf,
-    pub(crate) url: String,
-    /// The node has chosen its own HTTP port, because the default was in use.
-    pub(crate) has_moved: bool,
-    pub(crate) token: Option<String>,
-}
-
-impl LocalNode {
-    /// The node that runs in this directory, if it is private or has moved.
-    pub(crate) fn find(directory: &Path) -> Option<Self> {
-        let file = File::open(directory.join(RUNNING)).ok()?;
-        let text = io::read_to_string(&file).ok()?;
-        let token = std::fs::read_to_string(directory.join(TOKEN)).ok();
-        // Checked last, so that the token cannot be that of a later run.
-        let Err(TryLockError::WouldBlock) = file.try_lock_shared() else {
-            return None;
-        };
-        let line = text.strip_suffix('\n')?;
-        Some(Self {
-            directory: directory.to_owned(),
-            url: line.strip_suffix(MOVED).unwrap_or(line).to_owned(),
-            has_moved: line.ends_with(MOVED),
-            token: token.map(|it| it.trim().to_owned()),
-        })
-    }
-
-    /// Whether the directory's last node was private or had moved, and no longer runs.
-    pub(crate) fn has_stopped(directory: &Path) -> bool {
-        File::open(directory.join(RUNNING)).is_ok_and(|file| file.try_lock_shared().is_ok())
-    }
-
-    /// Writes the files, or only removes those of an earlier run if the CLI needs none. The caller must have the directory's store open.
-    pub(crate) fn publish(&self) -> io::Result<Option<Published>> {
-        remove(&self.directory, &[RUNNING, TOKEN, CONSOLE_PAGE]);
-        if !self.has_moved && self.token.is_none() {
-            return Ok(None);
-        }
-        if let Some(token) = &self.token {
-            write_private(&self.directory.join(TOKEN), &format!("{token}\n"))?;
-        }
-        let moved = if self.has_moved { MOVED } else { "" };
-        let lock = write_private(
-            &self.directory.join(RUNNING),
-            &format!("{}{moved}\n", self.url),
-        )?;
-        lock_readable(&lock)?;
-        Ok(Some(Published {
-            directory: self.directory.clone(),
-            _lock: lock,
-        }))
-    }
-}
-
-/// Removes the secrets when it is dropped.
+/// Removes the secrets when it is dropped. The file `running` stays, so that the next start has its space on a full disk.
 pub(crate) struct Published {
     directory: PathBuf,
+    token: String,
     _lock: File,
+}
+
+/// Replaces the files of an earlier run. The caller must have the directory's store open, and must already listen at `url`.
+pub(crate) fn publish(directory: &Path, url: &str, token: &str) -> io::Result<Published> {
+    remove(directory, &[RUNNING, PID, TOKEN, CONSOLE_PAGE]);
+    let lock = write_private(&directory.join(RUNNING), &format!("{url}\n"))?;
+    let written = write_private(&directory.join(TOKEN), &format!("{token}\n"))
+        .and_then(|_| write_private(&directory.join(PID), &format!("{}\n", std::process::id())));
+    // The CLI must still reach a node whose disk is full, to delete data.
+    if let Err(error) = written {
+        let directory = directory.display();
+        tracing::error!(%error, "cannot write to {directory}, so clients may not find this node's token; free some space there, and restart the node");
+    }
+    lock_readable(&lock)?;
+    Ok(Published {
+        directory: directory.to_owned(),
+        token: token.to_owned(),
+        _lock: lock,
+    })
 }
 
 impl Drop for Published {
     fn drop(&mut self) {
-        remove(&self.directory, &[TOKEN, CONSOLE_PAGE]);
+        // A program may serve its embedded node at a second address, whose server has replaced the files.
+        let current = std::fs::read_to_string(self.directory.join(TOKEN));
+        if current.is_ok_and(|text| text.trim() == self.token) {
+            remove(&self.directory, &[PID, TOKEN, CONSOLE_PAGE]);
+        }
     }
 }
 

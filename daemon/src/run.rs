@@ -23,7 +23,7 @@ use crate::config::{self, Config, DaemonConfig, DatabaseDefaults, Mode, default_
 use crate::http::{App, Server};
 use crate::limits::{FLEET_GOOD_BYE, WANTED_FILES};
 use crate::redis;
-use crate::rendezvous::{LocalNode, Published, write_private};
+use crate::rendezvous::write_private;
 use crate::service::private;
 
 /// The longest wait for the configured databases of a new fleet.
@@ -32,25 +32,14 @@ const FOUNDING_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A running daemon.
 pub struct Daemon {
-    /// Dropped first, while this node still has its directory and its port.
-    published: Option<Published>,
-    kvdb: Kvdb,
+    /// Dropped first, while this node still has its directory.
     server: Server,
+    kvdb: Kvdb,
     redis: Option<redis::Server>,
     /// Any member may have to order the Redis writes of the others.
     router: tokio_util::sync::DropGuard,
     /// `p2p.allow` at startup.
     allow: Option<BTreeSet<PeerId>>,
-    pub(crate) local_access: LocalAccess,
-}
-
-/// What the user who starts a node should know about the machine's other users.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum LocalAccess {
-    Private,
-    /// The first start of a peer that needs no token.
-    NewlyOpen,
-    Other,
 }
 
 /// A startup failure. Nothing was modified unless the store's error says otherwise.
@@ -189,15 +178,9 @@ impl Daemon {
             }
         };
         let app = App::configured(&kvdb, &config);
-        let keyring = &app.service.tokens.keyring;
-        let token = is_private.then(|| keyring.issue_private());
-        let local_access = if is_private {
-            LocalAccess::Private
-        } else if started.is_new_peer && keyring.is_open() {
-            LocalAccess::NewlyOpen
-        } else {
-            LocalAccess::Other
-        };
+        if is_private {
+            app.service.tokens.keyring.make_private();
+        }
         app.create_databases(databases.clone());
         if started.is_founder {
             await_databases(&kvdb, databases).await;
@@ -216,26 +199,13 @@ impl Daemon {
                 .replacement
                 .get_or_init(|| kvdb::task::spawn(task));
         }
-        if kvdb.replica().is_some() && app.service.tokens.keyring.is_open() {
-            tracing::warn!(
-                "the fleet's tokens do not apply to an edge replica, so every local user can use its grant; see `kvdb token create`"
-            );
-        }
 
         let (jobs, router) = redis::Router::start(Arc::clone(&app.service));
         let server = Server::start_with(listener, app, config.tls).map_err(no_http)?;
         let tls = server.tls.as_ref().map(watch::Sender::subscribe);
         let redis = redis.map(|listener| listener.serve(jobs, server.shared_slots.clone(), tls));
         http_port.iter().for_each(ChosenPort::save);
-        let published = publish(&LocalNode {
-            directory: kvdb.node().data_dir().to_owned(),
-            url: local_url(&server.url()),
-            has_moved: address != default,
-            token,
-        });
         Ok(Self {
-            published,
-            local_access,
             kvdb,
             server,
             redis,
@@ -327,28 +297,12 @@ impl Daemon {
     /// # Errors
     /// When the node's last sync failed.
     pub async fn stop(self) -> Result<(), CloseError> {
-        drop(self.published);
         // The HTTP server waits for all connection slots, including those of Redis clients.
         drop(self.redis);
         self.server.stop().await;
         drop(self.router);
         self.kvdb.close_within(FLEET_GOOD_BYE).await
     }
-}
-
-/// The URL at which the programs of this machine reach a server.
-pub(crate) fn local_url(url: &str) -> String {
-    url.replace("//0.0.0.0:", "//127.0.0.1:")
-        .replace("//[::]:", "//[::1]:")
-}
-
-/// A start must work on a full disk, so a failure is only logged.
-fn publish(node: &LocalNode) -> Option<Published> {
-    node.publish().unwrap_or_else(|error| {
-        let directory = node.directory.display();
-        tracing::error!(%error, "cannot write to {directory}, so the CLI finds neither this node nor its token; free some space there, and restart the node");
-        None
-    })
 }
 
 async fn bind_redis(

@@ -28,6 +28,7 @@ use std::time::{Duration, Instant};
 
 use kvdb::{DatabaseName, Node};
 use kvdb_client::api::DatabaseSettings;
+use kvdb_client::local::LocalNodes;
 use kvdb_client::{Client, Database};
 use tempfile::TempDir;
 use tokio::net::TcpSocket;
@@ -85,7 +86,7 @@ impl Cluster {
     }
 
     /// As [`Self::start`], with settings in the format of `kvdb.toml`. The cluster chooses the data directories, addresses
-    /// and members, turns off relays and mDNS, and its clients send no token.
+    /// and members, turns off relays and mDNS, and its clients have no token from the settings.
     ///
     /// # Errors
     /// As [`Self::start`], or if the settings are invalid.
@@ -359,7 +360,8 @@ impl Cluster {
     }
 
     fn client(&self, urls: impl IntoIterator<Item = String>) -> Result<Client> {
-        let client = Client::new(urls)?;
+        let directories = self.members.iter().map(|member| member.directory.clone());
+        let client = Client::new(urls)?.finding_tokens_in(LocalNodes::new(directories));
         Ok(match &self.token {
             Some(token) => client.with_token(token),
             None => client,

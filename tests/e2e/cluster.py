@@ -18,6 +18,8 @@ BINARY = Path(os.environ.get("KVDB_TEST_BINARY", ROOT / "target/debug/kvdb")).re
 ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("KVDB_")}
 ADMIN_TOKEN = "admin-token-for-tests"
 TIMEOUT = 60
+# A Windows node cannot tell which user has connected, so it needs a token of every client.
+DEFAULT_TOKEN = ADMIN_TOKEN if "KVDB_TEST_WINDOWS" in os.environ else None
 
 
 def program(name: str) -> str:
@@ -160,7 +162,7 @@ class Cluster:
         self.nodes: list[Node] = []
 
     def add(self, token: str | None = None) -> Node:
-        self.nodes.append(Node(self.directory / f"node-{len(self.nodes) + 1}", token))
+        self.nodes.append(Node(self.directory / f"node-{len(self.nodes) + 1}", token or DEFAULT_TOKEN))
         return self.nodes[-1]
 
     def standalone(self, token: str | None = None) -> Node:

@@ -542,7 +542,7 @@ def test_quota_refuses_a_file_with_its_cause(users: list[User], cluster: Cluster
     random_file(tmp_path / "source")
     with Relay(node, CHUNK_BYTES) as relay:
         for user in users:
-            error = user.connect([relay.url], token=None, retry_ms=0).fails(
+            error = user.connect([relay.url], token=node.token, retry_ms=0).fails(
                 "put_file", user.key(), path=str(tmp_path / "source")
             )
             assert (error.code, error.outcome, "quota" in error.message) == ("disk_full", "not_written", True)
@@ -729,11 +729,11 @@ def test_unanswered_add_is_not_repeated_at_a_standalone_node_that_lacks_it(users
     first, other = cluster.standalone(), cluster.standalone()
     for user in users:
         with Proxy(first, then="lose_response") as broken:
-            db = user.connect([broken.url, other.url], token=None, retry_ms=0)
+            db = user.connect([broken.url, other.url], token=other.token, retry_ms=0)
             error = db.fails("add", user.key(), amount=1)
         assert (error.kind, error.code) == ("maybe_written", "not_ready")
-        assert user.connect([other.url], token=None)("counter", user.key()) == 0
-        db = user.connect([first.url], token=None)
+        assert user.connect([other.url], token=other.token)("counter", user.key()) == 0
+        db = user.connect([first.url], token=first.token)
         db("add", user.key(), amount=1, request=error.request)
         assert db("counter", user.key()) == 1
 
@@ -2113,7 +2113,7 @@ def test_writes_move_from_a_member_without_a_copy_to_a_holder(users: list[User],
 
     def case(user: User, many: bool) -> None:
         with Proxy(nodes[0]) as outsider:
-            db = user.connect([outsider.url, *(node.url for node in nodes[1:])], token=None)
+            db = user.connect([outsider.url, *(node.url for node in nodes[1:])], token=nodes[0].token)
 
             def bypasses_outsider() -> bool:
                 outsider.writes.clear()

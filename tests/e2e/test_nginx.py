@@ -1,16 +1,21 @@
 """The API, the CLI and the console behind nginx with a bare `proxy_pass`."""
 
 import json
+import os
 import subprocess
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 from playwright.sync_api import Page, expect
 
-from cluster import Api, Node, free_port, program, wait_until
-from console import button, draft, visit
+from cluster import ADMIN_TOKEN, Api, Cluster, Node, free_port, program, wait_until
+from console import button, draft, sign_in, visit
 
+# Like the workers of an installed nginx, it has an account of its own.
+NGINX_USER = 65_534
 CONFIGURATION = """
 daemon off;
 master_process off;
@@ -32,16 +37,35 @@ http {{
 """
 
 
-@pytest.fixture
-def proxy(node: Node, tmp_path: Path) -> Iterator[Api]:
+@contextmanager
+def nginx(node: Node) -> Iterator[Api]:
     listen = f"127.0.0.1:{free_port()}"
-    (tmp_path / "nginx.conf").write_text(CONFIGURATION.format(listen=listen, upstream=node.url))
-    with subprocess.Popen([program("nginx"), "-p", tmp_path, "-c", "nginx.conf", "-e", "stderr"]) as nginx:
-        try:
-            wait_until((tmp_path / "nginx.pid").exists)
-            yield Api(f"http://{listen}")
-        finally:
-            nginx.kill()
+    with TemporaryDirectory(prefix="kvdb-nginx-") as directory:
+        os.chown(directory, NGINX_USER, NGINX_USER)
+        Path(directory, "nginx.conf").write_text(CONFIGURATION.format(listen=listen, upstream=node.url))
+        command = [program("nginx"), "-p", directory, "-c", "nginx.conf", "-e", "stderr"]
+        with subprocess.Popen(command, user=NGINX_USER, group=NGINX_USER, extra_groups=[]) as process:
+            try:
+                wait_until(Path(directory, "nginx.pid").exists)
+                yield Api(f"http://{listen}", node.token)
+            finally:
+                process.kill()
+
+
+@pytest.fixture
+def node(cluster: Cluster) -> Node:
+    return cluster.peer("upstream", ADMIN_TOKEN)
+
+
+@pytest.fixture
+def proxy(node: Node) -> Iterator[Api]:
+    with nginx(node) as proxy:
+        yield proxy
+
+
+def test_node_without_tokens_serves_only_probes_through_the_proxy(cluster: Cluster) -> None:
+    with nginx(cluster.peer("open")) as proxy:
+        assert (proxy.get("/k").status_code, proxy.request("GET", "/healthz").status_code) == (401, 200)
 
 
 def test_watch_delivers_each_event_unbuffered(proxy: Api) -> None:
@@ -80,7 +104,7 @@ def test_conditions_are_evaluated_or_rejected(proxy: Api) -> None:
 
 def test_etag_weakened_by_compression_points_to_the_dot(proxy: Api) -> None:
     proxy.put("/k", bytes(1000))
-    headers = Api(f"{proxy.url}/gzip").get("/k").headers
+    headers = Api(f"{proxy.url}/gzip", proxy.token).get("/k").headers
     refused = proxy.request("PUT", "keys/k", {"if-match": headers["etag"]})
     assert refused.status_code == 412
     assert "kvdb-dot" in refused.json()["detail"]
@@ -92,6 +116,7 @@ def test_console_works_under_a_path_with_compression(page: Page, proxy: Api, nod
     page.on("request", lambda request: urls.append(request.url))
     proxy.put("/k", b"old" * 100)
     visit(page, Api(f"{proxy.url}/gzip"), view="keys", key="/k")
+    sign_in(page, ADMIN_TOKEN)
     button(page, "Edit").click()
     draft(page).fill("new")
     button(page, "Save").click()

@@ -19,6 +19,7 @@ use crate::holder::HolderSearch;
 use crate::limits::{
     IDLE_TIMEOUT, MAX_LINE_BYTES, PROBE_TIMEOUT, RESPONSE_TIMEOUT, SOLE_SERVER_PROBE_TIMEOUT,
 };
+use crate::local::{LocalNodes, OwnNode};
 use crate::process::{PROCESS, Processes};
 use crate::retry::{Attempts, CurrentServer, Retry, Timing};
 use crate::tls::TlsOptions;
@@ -37,7 +38,11 @@ pub struct Client {
     pub(crate) search: Arc<HolderSearch>,
     pub(crate) fleet: FleetId,
     pub(crate) processes: Arc<Processes>,
-    pub(crate) token: Option<Arc<str>>,
+    token: Option<Arc<str>>,
+    /// Where a client without a token finds that of its server.
+    local: Arc<LocalNodes>,
+    /// Replaces `servers`.
+    pub(crate) own: Option<Arc<OwnNode>>,
     pub(crate) max_delay: Option<Duration>,
     retry_for: Duration,
     /// See [`crate::api::internal::retrying_not_ready`].
@@ -105,7 +110,7 @@ impl Client {
         };
         let tls = TlsOptions::default();
         Ok(Self {
-            agent: agent(timeouts, &tls),
+            agent: agent(timeouts, &tls, None),
             timeouts,
             tls,
             at: Arc::new(CurrentServer::new(0, servers.len())),
@@ -114,13 +119,18 @@ impl Client {
             processes: Arc::default(),
             servers,
             token: None,
+            local: Arc::new(LocalNodes::of_user()),
+            own: None,
             max_delay: None,
             retry_for: Duration::ZERO,
             not_ready_for: Duration::ZERO,
         })
     }
 
-    /// Sets the bearer token sent with each request.
+    /// Sets the bearer token sent with each request. With an empty one, the client sends none.
+    ///
+    /// By default, a request to the URL of a node that runs in `KVDB_DATA_DIR` or in the default data directory has the token from
+    /// that directory.
     #[must_use]
     pub fn with_token(self, token: &str) -> Self {
         Self {
@@ -129,10 +139,37 @@ impl Client {
         }
     }
 
+    /// Replaces the directories in which a client without a token finds that of its server.
+    #[doc(hidden, alias = "internal")]
+    #[must_use]
+    pub fn finding_tokens_in(self, nodes: LocalNodes) -> Self {
+        let local = Arc::new(nodes);
+        Self { local, ..self }
+    }
+
+    /// Makes a blocking client with one server call this node instead, and fail while it does not run.
+    #[doc(hidden, alias = "internal")]
+    #[must_use]
+    pub fn reaching_only(mut self, node: OwnNode) -> Self {
+        self.own = Some(Arc::new(node));
+        self.agent = agent(self.timeouts, &self.tls, self.own.as_ref());
+        self
+    }
+
+    /// The `Authorization` header for a request that goes to this server now.
+    pub(crate) fn authorization(&self, server: &str) -> Option<String> {
+        let bearer = |token: &str| (!token.is_empty()).then(|| format!("Bearer {token}"));
+        if let Some(token) = &self.token {
+            return bearer(token);
+        }
+        let nodes = self.own.as_ref().map_or(&*self.local, |own| &own.nodes);
+        bearer(nodes.at(server)?.token.as_ref()?)
+    }
+
     /// Sets the certificate authorities and the client certificate for `https://` servers.
     #[must_use]
     pub fn with_tls(self, tls: TlsOptions) -> Self {
-        let agent = agent(self.timeouts, &tls);
+        let agent = agent(self.timeouts, &tls, self.own.as_ref());
         Self { agent, tls, ..self }
     }
 
@@ -142,7 +179,7 @@ impl Client {
     pub fn with_timeouts(mut self, response: Duration, idle: Duration) -> Self {
         self.timeouts.response = response;
         self.timeouts.idle = idle;
-        self.agent = agent(self.timeouts, &self.tls);
+        self.agent = agent(self.timeouts, &self.tls, self.own.as_ref());
         self
     }
 
@@ -154,7 +191,7 @@ impl Client {
     #[must_use]
     pub fn with_probe_timeout(mut self, probe: Option<Duration>) -> Self {
         self.timeouts.probe = probe;
-        self.agent = agent(self.timeouts, &self.tls);
+        self.agent = agent(self.timeouts, &self.tls, self.own.as_ref());
         self
     }
 
@@ -448,7 +485,9 @@ impl Client {
         call: &Call<'_>,
         body: impl AsSendBody,
     ) -> Result<Response<Body>, ClientError> {
-        let server = self.servers.get(at).map_or("", String::as_str);
+        let own = self.own.as_deref().map(OwnNode::running).transpose()?;
+        let server = own.as_ref().map(|node| &node.url).or(self.servers.get(at));
+        let server = server.map_or("", String::as_str);
         let reads = call.reads;
         let mut request = Request::builder().method(call.method.clone()).uri(format!(
             "{server}{}",
@@ -468,8 +507,8 @@ impl Client {
             request = request.header(NOT_AFTER, not_after(health.headers(), delay)?);
             read_body(health, true)?;
         }
-        if let Some(token) = &self.token {
-            request = request.header("authorization", format!("Bearer {token}"));
+        if let Some(authorization) = self.authorization(server) {
+            request = request.header("authorization", authorization);
         }
         if !call.kind.is_empty() {
             request = request.header("content-type", call.kind);

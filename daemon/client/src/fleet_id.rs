@@ -62,7 +62,7 @@ impl Client {
         };
         let (sender, answers) = mpsc::channel();
         for server in self.servers.iter().cloned() {
-            let agent = agent(timeouts, &self.tls);
+            let agent = agent(timeouts, &self.tls, self.own.as_ref());
             let sender = sender.clone();
             std::thread::spawn(move || {
                 let response = agent

@@ -44,6 +44,8 @@ mod host;
 mod invitations;
 mod lease;
 pub mod limits;
+#[doc(hidden)]
+pub mod local;
 mod local_map;
 mod many;
 mod metadata;

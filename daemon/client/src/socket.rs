@@ -8,11 +8,15 @@ use std::time::Duration;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection, Stream};
 
+use crate::local::OwnNode;
+
 /// Where and how to connect.
 #[derive(Debug)]
 pub(crate) struct Endpoint {
     pub(crate) address: SocketAddr,
     pub(crate) tls: Option<TlsTarget>,
+    /// Set if only this node may be at the address.
+    pub(crate) own: Option<Arc<OwnNode>>,
 }
 
 /// The TLS configuration, and the name that the server's certificate must have.
@@ -25,7 +29,12 @@ pub(crate) struct TlsTarget {
 impl Endpoint {
     /// Connects and completes the handshake. `timeout` applies to each step, and to later reads and writes.
     pub(crate) fn connect(&self, timeout: Duration) -> io::Result<Socket> {
-        let mut tcp = TcpStream::connect_timeout(&self.address, timeout)?;
+        let connect = || TcpStream::connect_timeout(&self.address, timeout);
+        let scheme = if self.tls.is_some() { "https" } else { "http" };
+        let mut tcp = match &self.own {
+            Some(own) => own.connect(&format!("{scheme}://{}", self.address), connect)?,
+            None => connect()?,
+        };
         tcp.set_nodelay(true)?;
         tcp.set_read_timeout(Some(timeout))?;
         tcp.set_write_timeout(Some(timeout))?;

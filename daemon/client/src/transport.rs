@@ -19,6 +19,7 @@ use ureq::{Agent, Error};
 
 use crate::host::Host;
 use crate::limits::{CONNECT_TIMEOUT, PROBE_AFTER, PROBE_INTERVAL};
+use crate::local::OwnNode;
 use crate::socket::{Endpoint, Socket, TlsTarget};
 use crate::tls::{TlsOptions, rejection, server_name};
 
@@ -40,7 +41,7 @@ pub(crate) struct Timeouts {
     pub(crate) probe: Option<Duration>,
 }
 
-pub(crate) fn agent(timeouts: Timeouts, tls: &TlsOptions) -> Agent {
+pub(crate) fn agent(timeouts: Timeouts, tls: &TlsOptions, own: Option<&Arc<OwnNode>>) -> Agent {
     let config = Agent::config_builder()
         .http_status_as_error(false)
         .max_redirects(0)
@@ -52,6 +53,7 @@ pub(crate) fn agent(timeouts: Timeouts, tls: &TlsOptions) -> Agent {
     let dialer = Dialer {
         probe_timeout: timeouts.probe,
         tls: tls.clone(),
+        own: own.cloned(),
     };
     Agent::with_parts(config.build(), dialer, Lookup::default())
 }
@@ -107,6 +109,7 @@ impl Resolver for Lookup {
 struct Dialer {
     probe_timeout: Option<Duration>,
     tls: TlsOptions,
+    own: Option<Arc<OwnNode>>,
 }
 
 impl Dialer {
@@ -116,7 +119,11 @@ impl Dialer {
         timeout: Duration,
         details: &ConnectionDetails<'_>,
     ) -> io::Result<Connection> {
-        let mut endpoint = Endpoint { address, tls: None };
+        let mut endpoint = Endpoint {
+            address,
+            tls: None,
+            own: self.own.clone(),
+        };
         if details.needs_tls() {
             let name = server_name(details.uri.host().unwrap_or_default())?;
             let config = self.tls.config()?;

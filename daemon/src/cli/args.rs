@@ -112,7 +112,7 @@ pub(super) enum Command {
     Dag(car::DagCommand),
     /// Show the node's addresses, databases and peers
     Status(status::StatusArgs),
-    /// Open the node's web console in a browser, signed in if it is your private peer
+    /// Open the node's web console in a browser, signed in if the node is yours
     Console(console::ConsoleArgs),
     /// List the connected peers or those that history is kept for, or connect to one
     Peers(node::PeersArgs),

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use kvdb_client::Client;
 use kvdb_client::api::DatabaseSettings;
+use kvdb_client::local::LocalNode;
 use sha2::{Digest as _, Sha256};
 
 use super::failure::Failure;
@@ -11,7 +12,6 @@ use super::output::print_bytes;
 use super::owner::StopRequests;
 use super::owners::{Share, Terms};
 use crate::config::DaemonConfig;
-use crate::rendezvous::LocalNode;
 
 /// Prints `attached URL TOKEN`, and runs until the owner releases the peer, or the node exits.
 pub(super) fn run(

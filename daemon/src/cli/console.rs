@@ -9,12 +9,13 @@ use kvdb_platform::process::OPENER;
 
 use super::failure::Failure;
 use super::output::print;
-use super::server_flags::{ServerArgs, private_node};
+use super::own_node::users_nodes;
+use super::server_flags::ServerArgs;
 use crate::rendezvous::{CONSOLE_PAGE, write_private};
 
 #[derive(Args)]
 pub(super) struct ConsoleArgs {
-    /// Print the link instead of running $BROWSER or the default browser; a private peer's link contains its token
+    /// Print the link instead of running $BROWSER or the default browser; it contains your node's token if the browser needs that
     #[arg(long)]
     print: bool,
     #[command(flatten)]
@@ -23,16 +24,22 @@ pub(super) struct ConsoleArgs {
 
 /// `kvdb console`
 pub(super) fn console(args: &ConsoleArgs) -> Result<(), Failure> {
-    let url = args.server.one()?.urls().concat();
+    let client = args.server.one()?.client()?;
     // Fails with the usual advice if the node does not run. The console itself asks for a missing token.
-    if let Err(error) = args.server.client()?.full_status()
+    if let Err(error) = client.full_status()
         && error.code().is_none()
     {
         return Err(error.into());
     }
-    let node = private_node(&url);
+    let stopped = || Failure::retry("your node has just stopped; start it again");
+    let url = args.server.urls().pop().ok_or_else(stopped)?;
+    let url = url.trim_end_matches('/');
+    // A link without a token also works in a sandboxed browser, which cannot read the private file.
+    let accepts = |token: &str| client.clone().with_token(token).current_token().is_ok();
+    let node = users_nodes().at(url);
+    let node = node.filter(|node| node.token.as_deref().is_some_and(accepts) && !accepts(""));
     let token = node.iter().flat_map(|it| &it.token);
-    let mut link = format!("{}/ui/", url.trim_end_matches('/'));
+    let mut link = format!("{url}/ui/");
     link.extend(token.map(|secret| format!("#token={secret}")));
     if args.print {
         return print(link);

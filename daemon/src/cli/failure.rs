@@ -8,7 +8,7 @@ use kvdb_client::ClientError;
 use kvdb_client::problem::{Code, Outcome, Problem};
 use kvdb_platform::errors::Cause;
 
-use super::server_flags::DEFAULT_SERVER;
+use super::own_node::DEFAULT_SERVER;
 
 /// Exit codes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -120,10 +120,10 @@ The data directory defaults to $XDG_DATA_HOME/kvdb or ~/.local/share/kvdb, and o
 The settings are those of `kvdb run --help`, but p2p.allow is empty unless a network key is set.
 Of the fleet settings, only the name applies.
 
-Every user of the machine has full access, unless you pass --private.
+The peer serves only you and root, until you create a token for others with `kvdb token create`.
 
 Several peers on one host each need their own --data-dir. If a port that you have not set is in use,
-the peer takes another one, and keeps it. The CLI follows only the peer of the default directory there.
+the peer takes another one, and keeps it. The CLI calls the peer of the default directory, or of KVDB_DATA_DIR.
 
 Examples:
   kvdb peer    # then, in another terminal: kvdb share notes

@@ -35,6 +35,7 @@ mod names;
 mod node;
 mod offline;
 mod output;
+mod own_node;
 mod owner;
 mod owners;
 mod partitions;

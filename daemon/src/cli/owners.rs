@@ -11,9 +11,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use kvdb_client::local::LocalNode;
 use kvdb_platform::fs::{Existing, create_private_dir, open_private};
 
-use crate::rendezvous::{LocalNode, Published};
+use crate::rendezvous::{self, Published};
 
 const DIRECTORY: &str = "owners";
 const ALL: &str = "all.lock";
@@ -48,6 +49,7 @@ impl Share {
     /// Waits while the directory's node is starting or stopping.
     pub(super) fn take(data_directory: &Path) -> io::Result<(Self, Role)> {
         let directory = data_directory.join(DIRECTORY);
+        create_private_dir(data_directory)?;
         create_private_dir(&directory)?;
         let share = Self {
             all: open_lock(&directory.join(ALL))?,
@@ -67,21 +69,10 @@ impl Share {
     }
 
     /// Lets other processes attach to the node of this one.
-    pub(super) fn publish(
-        &self,
-        url: String,
-        token: String,
-        terms: &Terms,
-    ) -> io::Result<Option<Published>> {
+    pub(super) fn publish(&self, url: &str, token: &str, terms: &Terms) -> io::Result<Published> {
         std::fs::write(self.directory.join(DURABILITY), &terms.durability)?;
         std::fs::write(self.directory.join(SETTINGS), &terms.settings)?;
-        let node = LocalNode {
-            directory: self.directory.clone(),
-            url,
-            has_moved: false,
-            token: Some(token),
-        };
-        node.publish()
+        rendezvous::publish(&self.directory, url, token)
     }
 
     /// What the node has published.
@@ -129,9 +120,9 @@ impl Share {
     }
 }
 
-/// The embedded peer that runs in a data directory.
-pub(super) fn embedded_node(data_directory: &Path) -> Option<LocalNode> {
-    LocalNode::find(&data_directory.join(DIRECTORY))
+/// Where a node of this data directory publishes its URL and token. An embedded peer accepts only the token of its owners.
+pub(super) fn published_in(data_directory: PathBuf) -> [PathBuf; 2] {
+    [data_directory.join(DIRECTORY), data_directory]
 }
 
 fn open_lock(path: &Path) -> io::Result<File> {

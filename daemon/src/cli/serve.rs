@@ -330,9 +330,9 @@ async fn serve(
     };
     let url = daemon.url();
     let _published = share
-        .zip(reloader.args.owner_token.clone())
+        .zip(reloader.args.owner_token.as_deref())
         .and_then(|(share, token)| {
-            let published = share.publish(url.clone(), token, &terms);
+            let published = share.publish(&url, token, &terms);
             published
                 .inspect_err(|error| tracing::warn!("{CANNOT_SHARE}: {error}"))
                 .ok()
@@ -340,7 +340,6 @@ async fn serve(
     let peer = daemon.node().peer_id();
     let redis = daemon.redis_address().map(tracing::field::display);
     tracing::info!(%url, redis, %peer, listen = ?daemon.node().listen_addresses(), "started");
-    welcome::log_access(&daemon);
     // For scripts that wait for it. The reader may be gone or stalled.
     let greeting = welcome::greeting(&daemon, reloader.args.mode);
     let ready = format!("ready {url} {peer}\n{greeting}");

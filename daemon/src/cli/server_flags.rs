@@ -1,7 +1,6 @@
 //! The flags that choose a node and a database, and the clients that they configure.
 
 use std::path::PathBuf;
-use std::sync::Once;
 use std::time::Duration;
 
 use clap::Args;
@@ -10,61 +9,18 @@ use kvdb_client::{Client, Database};
 
 use super::durations::duration;
 use super::failure::Failure;
-use super::output::note;
-use super::owners::embedded_node;
+use super::own_node::{DEFAULT_SERVER, default_server, own_node, users_nodes};
 use super::shell::flag;
-use crate::config::Settings;
 use crate::limits::WORK_TIMEOUT;
-use crate::rendezvous::LocalNode;
 
-pub(super) const DEFAULT_SERVER: &str = "http://127.0.0.1:7070";
 const DEFAULT_DATABASE: &str = "default";
 /// How long a request is repeated while a node refuses it as `not_ready`, as a member does just after a pause.
 const NOT_READY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The node that runs in the default data directory, if it is private or has moved.
-fn default_node() -> Option<LocalNode> {
-    LocalNode::find(Settings::default().with_default_data_dir().data_dir()?)
-}
-
-/// The application's peer that runs in `KVDB_DATA_DIR`.
-fn named_embedded_node() -> Option<LocalNode> {
-    embedded_node(std::env::var_os("KVDB_DATA_DIR")?.as_ref())
-}
-
-/// The server of a command that names none.
-pub(super) fn default_server() -> String {
-    let own = named_embedded_node().or_else(|| default_node().filter(|it| it.has_moved));
-    own.map_or_else(|| DEFAULT_SERVER.to_owned(), |it| it.url)
-}
-
-/// Another user's node may have the default port, and would then get this user's data.
-fn warn_if_own_peer_has_stopped() {
-    static WARNED: Once = Once::new();
-    let settings = Settings::default().with_default_data_dir();
-    if settings.data_dir().is_some_and(LocalNode::has_stopped) && named_embedded_node().is_none() {
-        WARNED.call_once(|| {
-            note(format!(
-                "your peer is not running, so this command goes to whichever node listens at {DEFAULT_SERVER}; start `kvdb peer`, or name a node with --server"
-            ));
-        });
-    }
-}
-
-/// The user's private node at this URL. It is in the default data directory, or in that of `KVDB_DATA_DIR`.
-pub(super) fn private_node(url: &str) -> Option<LocalNode> {
-    let named = std::env::var_os("KVDB_DATA_DIR").and_then(|it| LocalNode::find(it.as_ref()));
-    let mut nodes = named
-        .into_iter()
-        .chain(named_embedded_node())
-        .chain(default_node());
-    nodes.find(|node| node.token.is_some() && node.url == url.trim_end_matches('/'))
-}
-
 /// Where the node is.
 #[derive(Args)]
 pub(super) struct ServerArgs {
-    /// The node's URL or HOST:PORT, or several separated by commas for failover [default: http://127.0.0.1:7070, or your peer's URL if that port was in use]
+    /// The node's URL or HOST:PORT, or several separated by commas for failover [default: the node of your data directory, or without one http://127.0.0.1:7070]
     #[arg(long, env = "KVDB_SERVER", value_name = "URL,...")]
     #[expect(clippy::doc_markdown, reason = "the help is plain text")]
     server: Option<String>,
@@ -96,7 +52,7 @@ impl ServerArgs {
 
     pub(super) fn urls(&self) -> Vec<String> {
         let Some(servers) = &self.server else {
-            return vec![default_server()];
+            return default_server().into_iter().collect();
         };
         let url = |server: &str| {
             let has_scheme = server.contains(":/");
@@ -111,25 +67,21 @@ impl ServerArgs {
     }
 
     pub(super) fn client(&self) -> Result<Client, Failure> {
-        if self.server.is_none() {
-            warn_if_own_peer_has_stopped();
-        }
-        let urls = self.urls();
-        // A client sends its token to all its servers.
-        let token = self.token.clone().or_else(|| match &urls[..] {
-            [url] => private_node(url)?.token,
-            _ => None,
-        });
-        let client = Client::new(urls)?.with_tls(self.tls.options()?);
+        let client = if self.server.is_some() {
+            Client::new(self.urls())?.finding_tokens_in(users_nodes())
+        } else {
+            let client = Client::new([DEFAULT_SERVER])?;
+            own_node().into_iter().fold(client, Client::reaching_only)
+        };
+        let client = client.with_tls(self.tls.options()?);
         let client = self
             .max_delay
             .into_iter()
             .fold(client, Client::with_max_delay);
         let client = client.retrying_not_ready(NOT_READY_TIMEOUT);
         client.choose_fleet()?;
-        Ok(token
-            .iter()
-            .fold(client, |client, token| client.with_token(token)))
+        let token = self.token.as_deref().filter(|token| !token.is_empty());
+        Ok(token.into_iter().fold(client, Client::with_token))
     }
 
     /// A single-server client for long-running operations.

@@ -6,22 +6,13 @@ use std::time::Duration;
 
 use super::failure::Failure;
 use super::output::escape;
-use super::server_flags::{default_server, private_node};
+use super::own_node::default_server;
 use crate::config::Mode;
-use crate::rendezvous::TOKEN;
-use crate::run::{Daemon, LocalAccess, local_url};
+use crate::http::local_url;
+use crate::run::Daemon;
 
 /// A start passes through unhealthy states, which are worth a warning only if they last this long.
 const SETTLING: Duration = Duration::from_secs(15);
-
-const OPEN_ACCESS: &str = "every user of this machine can read, change and share this peer's data; to keep the others out, restart it with --private";
-
-/// Logs who has access, unless the greeting says it.
-pub(super) fn log_access(daemon: &Daemon) {
-    if daemon.local_access == LocalAccess::NewlyOpen && !std::io::stdout().is_terminal() {
-        tracing::info!("{OPEN_ACCESS}");
-    }
-}
 
 /// The next steps, if standard output is a terminal.
 pub(super) fn greeting(daemon: &Daemon, mode: Mode) -> String {
@@ -30,30 +21,14 @@ pub(super) fn greeting(daemon: &Daemon, mode: Mode) -> String {
         return String::new();
     }
     let url = local_url(&daemon.url());
-    let server = if url == default_server() {
+    let server = if default_server().as_ref() == Some(&url) {
         String::new()
     } else {
         format!(" --server {url}")
     };
     let data = escape(&node.data_dir().display().to_string());
-    let (console, access) = match daemon.local_access {
-        LocalAccess::Private if private_node(&url).is_some() => (
-            format!("kvdb console{server}"),
-            Some(format!(
-                "only you, at {url}; programs need the token in {data}/{TOKEN}"
-            )),
-        ),
-        LocalAccess::Private => (
-            format!("kvdb console{server}"),
-            Some(format!(
-                "only you; the CLI finds the token if you set KVDB_DATA_DIR={data}"
-            )),
-        ),
-        LocalAccess::NewlyOpen => (format!("{url}/ui"), Some(OPEN_ACCESS.to_owned())),
-        LocalAccess::Other => (format!("{url}/ui"), None),
-    };
-    let mut text = format!("\n  Data      {data}\n  Console   {console}\n");
-    text.extend(access.map(|access| format!("  Access    {access}\n")));
+    let mut text = format!("\n  Data      {data}\n  Console   kvdb console{server}\n");
+    text.extend(["  HTTP      ", &url, "\n"]);
     text.extend(
         daemon
             .redis_address()

@@ -31,9 +31,8 @@ pub(crate) enum Mode {
 impl Settings {
     /// Falls back to `kvdb` in the user's data directory.
     pub(crate) fn with_default_data_dir(mut self) -> Self {
-        let base = kvdb_platform::paths::user_data();
         let given = &mut self.node.data_dir.given;
-        *given = given.take().or(base.map(|base| base.join("kvdb")));
+        *given = given.take().or_else(kvdb_client::local::default_directory);
         self
     }
 }

@@ -11,6 +11,12 @@ impl Origin {
     pub(crate) fn matches(&self, header: &HeaderValue) -> bool {
         *header == self.0
     }
+
+    /// Whether a page's URL has this origin.
+    pub(crate) fn contains(&self, url: &str) -> bool {
+        let path = url.strip_prefix(&self.0);
+        path.is_some_and(|path| path.starts_with('/'))
+    }
 }
 
 impl FromStr for Origin {

@@ -49,21 +49,21 @@ settings! {
         metrics_databases: u64, default(MAX_OPEN_DATABASES as u64), range(0, MAX_DATABASE_LABELS);
         /// Bearer tokens; avoid the flag, which other local users can see.
         /// Each has at least 16 bytes and any of the scopes "read", "write" and "admin". Without
-        /// tokens, every client that can reach the address has full access.
+        /// tokens, the node serves only its own user and root.
         tokens: Vec<RawToken>, secret(), value_name("read+write=SECRET,..."),
             example(r#"[{ token = "...", scopes = ["read", "write"] }]"#);
         /// Refuse clients without a token even if http.tokens is empty.
         /// Allows a non-loopback address with only the tokens from `kvdb token create`.
         require_tokens: bool, default(false);
-        /// Keep the machine's other users out, also of Redis; remembered until --private false.
-        /// Each start writes a new token to the file `token` in the data directory, where the CLI finds it.
+        /// Require a token even of the node's own user and root; remembered until --private false.
+        /// The CLI and the clients find that token in the file `token` in the data directory.
         private: bool, switch("private"), example("true");
         /// Accept a fleet's stored tokens while this member is cut off.
         /// A revoked token can then write here until the revocation arrives.
         trust_tokens_offline: bool, default(false);
         /// Origins whose web pages may call the API (CORS).
         /// Each is a scheme, a host and an optional port. The pages still need a token; if the API has
-        /// no tokens, they get full access.
+        /// no tokens, they get the access of the browser's user.
         allowed_origins: Vec<String>, default(Vec::new()), value_name("ORIGIN,...");
         /// PEM file with the server's certificate chain; enables HTTPS and HTTP/2.
         /// SIGHUP reloads the TLS files, the tokens and the log filter.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use axum::body::Body;
-use axum::http::{HeaderName, HeaderValue, Request, header};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Request, header};
 use axum::response::Response;
 use kvdb::{DatabaseName, Node};
 use tracing::Instrument as _;
@@ -15,7 +15,7 @@ use super::response::{SERVED_BY, text_header};
 use super::{cors, guard};
 use crate::config::{DaemonConfig, DatabaseDefaults, HttpConfig, Origin};
 use crate::problem::Problem;
-use crate::service::{Caller, Kvdb, Membership, Service, databases};
+use crate::service::{Caller, Kvdb, Membership, Sender, Service, databases};
 
 /// In a request, the id of the fleet that must serve it, or `any`. The response then has the id.
 pub(super) const FLEET: HeaderName = HeaderName::from_static("kvdb-fleet");
@@ -82,26 +82,42 @@ impl App {
         tokens.set_trusts_offline(config.trust_tokens_offline);
     }
 
-    fn identify(&self, request: &Request<Body>, is_listed: bool) -> Result<Caller, Problem> {
-        let token = guard::bearer_token(request.headers());
-        let caller = Caller::client(Arc::clone(&self.service), token);
+    fn identify(
+        &self,
+        sender: Sender,
+        request: &Request<Body>,
+        is_listed: bool,
+    ) -> Result<Caller, Problem> {
+        let caller = self.caller(sender, request.headers());
         if caller.is_anonymous() {
             guard::check_host(self.address, request.headers(), request.uri())?;
             if !is_listed {
-                guard::check_origin(self.address, request.headers())?;
+                guard::check_page(&self.allowed_origins, request.headers(), request.uri())?;
             }
         }
         Ok(caller)
     }
 
-    /// Handles one request. Errors are returned as problem documents.
-    pub async fn answer(&self, request: Request<Body>) -> Response {
-        self.answer_from(None, request).await
+    /// The caller of a request on a connection that `sender` has opened.
+    pub(super) fn caller(&self, sender: Sender, headers: &HeaderMap) -> Caller {
+        let is_forwarded = sender != Sender::Unknown && guard::is_forwarded(headers);
+        let sender = if is_forwarded {
+            Sender::Unknown
+        } else {
+            sender
+        };
+        Caller::client(
+            Arc::clone(&self.service),
+            sender,
+            guard::bearer_token(headers),
+        )
     }
 
-    pub(super) async fn answer_from(
+    /// Handles one request. Errors are returned as problem documents.
+    pub(super) async fn answer(
         &self,
         client: Option<SocketAddr>,
+        sender: Sender,
         request: Request<Body>,
     ) -> Response {
         let began = Instant::now();
@@ -117,7 +133,7 @@ impl App {
         }
         let caller = fleet
             .clone()
-            .and_then(|_| self.identify(&request, origin.is_some()));
+            .and_then(|_| self.identify(sender, &request, origin.is_some()));
         // Clients find a holder by the name on `/readyz`, and must not move to one that would refuse them.
         let is_named = !(request.uri().path() == "/readyz"
             && caller.as_ref().is_ok_and(Caller::has_unknown_token));

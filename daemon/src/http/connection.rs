@@ -18,6 +18,7 @@ use super::app::App;
 use super::head_timer::HeadTimer;
 use super::stall::{Pending, Stall, StallGuard, Timeouts};
 use crate::limits::{HEAD_TIMEOUT, MAX_HEAD_BYTES, NEW_CONNECTION_GRACE};
+use crate::service::Sender;
 
 /// Chooses the write timeouts from a response's headers.
 pub(super) type StallPolicy = fn(&HeaderMap) -> Timeouts;
@@ -82,6 +83,7 @@ impl ConnectionSlots {
 pub(super) struct Connection {
     pub(super) shared: Arc<Shared>,
     pub(super) client: Option<SocketAddr>,
+    pub(super) sender: Sender,
     stopped: watch::Receiver<bool>,
     crowded: watch::Receiver<()>,
     accepted: Instant,
@@ -93,6 +95,7 @@ impl Connection {
         Self {
             shared,
             client: None,
+            sender: Sender::Unknown,
             stopped,
             crowded,
             accepted: Instant::now(),
@@ -115,6 +118,7 @@ impl Connection {
     pub(super) async fn serve_http1(mut self, stream: impl AsyncRead + AsyncWrite + Unpin) {
         let Shared { app, policy, .. } = &*Arc::clone(&self.shared);
         let client = self.client;
+        let sender = self.sender;
         let (stream, stall) = StallGuard::new(stream, self.shared.stall());
         let service = service_fn(|request: hyper::Request<hyper::body::Incoming>| async {
             stall.lock().begin(Pending::of(&request));
@@ -126,7 +130,7 @@ impl Connection {
                     Body::new(body)
                 }
             });
-            let mut response = app.answer_from(client, request).await;
+            let mut response = app.answer(client, sender, request).await;
             stall
                 .lock()
                 .respond(policy(response.headers()), &mut response);

@@ -23,12 +23,11 @@ use tokio_util::sync::CancellationToken;
 
 use super::body::Queued;
 use super::connection::{Connection, Shared};
-use super::guard;
 use super::stall::{Pending, Stall};
 use crate::limits::{
     HEAD_TIMEOUT, MAX_HEAD_BYTES, MAX_HTTP2_STREAMS, STREAM_CHUNK_BYTES, UNCHARGED_BYTES,
 };
-use crate::service::Caller;
+use crate::service::Sender;
 use crate::service::budget::Resource;
 
 /// The unit in which a client's progress is measured: one frame of the default size.
@@ -54,6 +53,7 @@ struct Backlog {
 pub(super) async fn serve(mut connection: Connection, stream: impl AsyncRead + AsyncWrite + Unpin) {
     let shared = Arc::clone(&connection.shared);
     let client = connection.client;
+    let sender = connection.sender;
     let streams = Streams {
         shared: Arc::clone(&shared),
         own_slot: Semaphore::new(1).into(),
@@ -65,14 +65,14 @@ pub(super) async fn serve(mut connection: Connection, stream: impl AsyncRead + A
     let service = service_fn(move |request: hyper::Request<Incoming>| {
         let shared = Arc::clone(&shared);
         // This runs on arrival, and the future only once the stream has a slot.
-        let request = charge_window(&shared, request);
+        let request = charge_window(&shared, sender, request);
         async move {
             let mut response = if Pending::of(&request).is_some() {
-                shared.app.answer_from(client, request).await
+                shared.app.answer(client, sender, request).await
             } else {
                 // A reset drops this future but does not stop a write, which must keep its share of the budgets.
                 let app = shared.app.clone();
-                tokio::spawn(async move { app.answer_from(client, request).await }).await?
+                tokio::spawn(async move { app.answer(client, sender, request).await }).await?
             };
             let backlog = BACKLOG.get();
             backlog.send_modify(|backlog| {
@@ -115,7 +115,11 @@ pub(super) async fn serve(mut connection: Connection, stream: impl AsyncRead + A
 }
 
 /// Charges for what the client may send before its body is read. Beyond the budget, dropping the body frees its buffers.
-fn charge_window(shared: &Shared, request: hyper::Request<Incoming>) -> hyper::Request<Body> {
+fn charge_window(
+    shared: &Shared,
+    sender: Sender,
+    request: hyper::Request<Incoming>,
+) -> hyper::Request<Body> {
     let window = u64::from(STREAM_WINDOW_BYTES);
     let declared = request.body().size_hint().upper().unwrap_or(window);
     let bytes = usize::try_from(declared.min(window)).unwrap_or(usize::MAX);
@@ -123,9 +127,8 @@ fn charge_window(shared: &Shared, request: hyper::Request<Incoming>) -> hyper::R
     let may_queue = shared.slots.available_permits() < MAX_HTTP2_STREAMS as usize;
     let mut request = request.map(|body| Body::new(RequestBody(body)));
     if bytes > UNCHARGED_BYTES || (may_queue && bytes > 0) {
-        let token = guard::bearer_token(request.headers());
-        let mut charge =
-            Caller::client(Arc::clone(&shared.app.service), token).charge(Resource::QueuedBytes);
+        let caller = shared.app.caller(sender, request.headers());
+        let mut charge = caller.charge(Resource::QueuedBytes);
         let charged = charge.try_set(bytes).map(|()| Arc::new(charge));
         if charged.is_err() {
             *request.body_mut() = Body::empty();
@@ -365,7 +368,9 @@ mod tests {
             });
             let (stop, stopped) = watch::channel(false);
             let (near, far) = tokio::io::duplex(1 << 20);
-            let served = tokio::spawn(serve(Connection::new(Arc::clone(&shared), stopped), far));
+            let mut connection = Connection::new(Arc::clone(&shared), stopped);
+            connection.sender = Sender::NodeUser;
+            let served = tokio::spawn(serve(connection, far));
             let mut builder = Builder::new(TokioExecutor::new());
             let handshake = builder
                 .initial_stream_window_size(WINDOW)
@@ -472,7 +477,10 @@ mod tests {
     async fn flood_of_queued_bodies_is_refused_beyond_the_budget() {
         const BODY_BYTES: usize = 20_000;
         let mut rig = Rig::start().await;
-        let caller = Caller::client(Arc::clone(&rig.shared.app.service), None);
+        let caller = rig
+            .shared
+            .app
+            .caller(Sender::NodeUser, &axum::http::HeaderMap::new());
         let mut others = [(); 2].map(|()| caller.charge(Resource::QueuedBytes));
         for charge in &mut others {
             charge.try_set((64 << 20) - 2 * BODY_BYTES).unwrap();

@@ -30,3 +30,4 @@ mod variants;
 pub use app::App;
 pub(crate) use connection::ConnectionSlots;
 pub use server::Server;
+pub(crate) use server::local_url;

@@ -16,10 +16,13 @@ use super::stall::Timeouts;
 use super::tls;
 use crate::config::{DaemonConfig, TlsConfig};
 use crate::limits::{DRAIN_TIMEOUT, LISTEN_BACKLOG};
-use crate::service::monitor;
+use crate::rendezvous::{self, Published};
+use crate::service::{Service, monitor};
 
 /// A running HTTP interface.
 pub struct Server {
+    /// Dropped first, while this server still has its port.
+    published: Option<Published>,
     address: SocketAddr,
     stop: watch::Sender<bool>,
     accepting: JoinHandle<()>,
@@ -55,6 +58,8 @@ impl Server {
         let address = listener.local_addr()?;
         // With the default of 128, a burst loses handshakes, and clients take the second until a retransmission for a frozen server.
         drop(socket2::SockRef::from(&listener).listen(LISTEN_BACKLOG));
+        // Before the first response, so that the CLI reaches a node whose probes succeed.
+        let published = publish(&app.service, &local_url(&url(address, tls.is_some())));
         let (stop, stopped) = watch::channel(false);
         let slots = Arc::new(Semaphore::new(app.service.budget.connections));
         let shared = Arc::new(Shared {
@@ -76,6 +81,7 @@ impl Server {
             }
         });
         Ok(Self {
+            published,
             address,
             stop,
             accepting,
@@ -87,8 +93,7 @@ impl Server {
     }
 
     pub(crate) fn url(&self) -> String {
-        let scheme = if self.tls.is_some() { "https" } else { "http" };
-        format!("{scheme}://{}", self.address)
+        url(self.address, self.tls.is_some())
     }
 
     /// Applies new certificates, tokens and quotas, or nothing.
@@ -113,6 +118,7 @@ impl Server {
 
     /// Stops accepting connections, waits a bounded time for requests in progress, then aborts the rest.
     pub async fn stop(self) {
+        drop(self.published);
         self.stop.send_replace(true);
         self.app.service.stop_watches();
         drop(self.accepting.await);
@@ -130,6 +136,28 @@ impl Server {
             );
         }
     }
+}
+
+fn url(address: SocketAddr, has_tls: bool) -> String {
+    let scheme = if has_tls { "https" } else { "http" };
+    format!("{scheme}://{address}")
+}
+
+/// The URL at which the programs of this machine reach a server.
+pub(crate) fn local_url(url: &str) -> String {
+    url.replace("//0.0.0.0:", "//127.0.0.1:")
+        .replace("//[::]:", "//[::1]:")
+}
+
+/// A start must work on a full disk, so a failure is only logged.
+fn publish(service: &Service, url: &str) -> Option<Published> {
+    let directory = service.data_dir();
+    let published = rendezvous::publish(directory, url, service.tokens.keyring.user_secret());
+    let logged = published.inspect_err(|error| {
+        let directory = directory.display();
+        tracing::error!(%error, "cannot write to {directory}, so the CLI needs `--server {url}`; free some space there, and restart the node");
+    });
+    logged.ok()
 }
 
 async fn accept(
@@ -153,6 +181,7 @@ async fn accept(
                 drop(stream.set_nodelay(true));
                 let mut connection = Connection::new(Arc::clone(&shared), stopped.clone());
                 connection.client = Some(client);
+                connection.sender = shared.app.service.sender_of(&stream);
                 let tls = tls.clone();
                 kvdb::task::spawn(async move {
                     match tls {

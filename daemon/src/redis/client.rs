@@ -14,7 +14,7 @@ use super::request::integer;
 use super::shared::Shared;
 use crate::problem::{Code, Problem};
 use crate::service::budget::{Charge, Resource};
-use crate::service::{Caller, Voucher};
+use crate::service::{Caller, Sender, Voucher};
 
 /// One in so many of the node's connections stays available for HTTP requests with the same token.
 const HTTP_RESERVE_DIVISOR: usize = 16;
@@ -25,6 +25,7 @@ pub(super) struct Client {
     /// Signals the first successful authentication.
     pub(super) admitted: CancellationToken,
     pub(super) login: Option<Login>,
+    sender: Sender,
     id: u64,
     name: Option<Bytes>,
 }
@@ -41,12 +42,13 @@ pub(super) struct Login {
 }
 
 impl Client {
-    pub(super) fn new(shared: Arc<Shared>, id: u64, address: SocketAddr) -> Self {
+    pub(super) fn new(shared: Arc<Shared>, id: u64, address: SocketAddr, sender: Sender) -> Self {
         Self {
             shared,
             address,
             admitted: CancellationToken::new(),
             login: None,
+            sender,
             id,
             name: None,
         }
@@ -55,16 +57,23 @@ impl Client {
     /// The caller, if its token is valid now.
     pub(super) fn caller(&self) -> Result<&Caller, Error> {
         let Some(Login { caller, .. }) = &self.login else {
-            Caller::client(Arc::clone(&self.shared.service), None)
-                .log_rejection(Some(self.address));
-            let text = "NOAUTH Authentication required; use a kvdb token as the password".into();
+            let service = &self.shared.service;
+            let caller = Caller::client(Arc::clone(service), self.sender, None);
+            caller.log_rejection(Some(self.address));
+            let mut text =
+                "NOAUTH Authentication required; use a kvdb token as the password".to_owned();
+            if service.tokens.keyring.is_open()
+                && let Err(problem) = caller.check_valid()
+            {
+                text = format!("{text}: {}", problem.detail);
+            }
             return Err(Error { text, status: 401 });
         };
         caller.check_valid()?;
         Ok(caller)
     }
 
-    /// Admits the client without a password if the API is open.
+    /// Admits the client without a password if it is the node's user, and the API is open.
     pub(super) async fn greet(&mut self) -> Result<(), Problem> {
         let caller = self.identify(None).await?;
         if caller.check_valid().is_ok() {
@@ -77,13 +86,13 @@ impl Client {
     pub(super) fn reset(&mut self) {
         self.name = None;
         if let Some(login) = &mut self.login {
-            login.caller = Caller::client(Arc::clone(&self.shared.service), None);
+            login.caller = Caller::client(Arc::clone(&self.shared.service), self.sender, None);
             login.voucher = login.caller.voucher();
         }
     }
 
     async fn identify(&self, secret: Option<&str>) -> Result<Caller, Problem> {
-        match Caller::client(Arc::clone(&self.shared.service), secret) {
+        match Caller::client(Arc::clone(&self.shared.service), self.sender, secret) {
             caller if caller.is_provisional() => Box::pin(caller.confirm(secret, None)).await,
             caller => Ok(caller),
         }

@@ -107,7 +107,8 @@ async fn accept(
         let slot = slots.acquire().await;
         drop(stream.set_nodelay(true));
         drop(SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE)));
-        let client = Client::new(Arc::clone(&shared), id, address);
+        let sender = shared.service.sender_of(&stream);
+        let client = Client::new(Arc::clone(&shared), id, address, sender);
         let admitted = client.admitted.clone();
         let lobby = Arc::clone(&lobby);
         let tls = tls.clone();

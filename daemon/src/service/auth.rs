@@ -16,9 +16,10 @@ use tracing::field::display;
 
 use super::backend::Service;
 use super::budget::Usage;
-use super::credential::{Credential, SECRET_PREFIX, Source};
+use super::credential::{Credential, SECRET_PREFIX, Source, digest};
 use super::grant::{Grant, Target};
 use super::groups::has_ticket;
+use super::sender::Sender;
 use super::timeliness::{RETRY_WINDOW, Window};
 use crate::config::Scope;
 use crate::limits::{REJECTION_LOG_INTERVAL, STARTUP_SYNC_GRACE};
@@ -30,6 +31,7 @@ use crate::problem::{Code, Problem};
 pub(crate) struct Caller {
     service: Arc<Service>,
     identity: Identity,
+    sender: Sender,
     /// Set if the API is open here, but the client has a stored token's secret. The fleet's first token may still be on its way.
     lookup: Option<Lookup>,
     /// Set for a request that changes something.
@@ -44,7 +46,7 @@ enum Lookup {
 
 #[derive(Clone)]
 enum Identity {
-    /// Has a known token, or needs none because the API is open.
+    /// Has a known token, or is the node's user while the API is open.
     Client(Arc<Credential>),
     MissingToken,
     UnknownToken,
@@ -58,21 +60,26 @@ fn is_stored(secret: Option<&str>) -> bool {
 }
 
 impl Caller {
-    /// Identifies a client by its token. A bad token is reported when an operation needs a scope.
-    pub(crate) fn client(service: Arc<Service>, secret: Option<&str>) -> Self {
+    /// Identifies a client by its token or, while the API is open, as the node's user. A refusal is reported when an operation
+    /// needs a scope.
+    pub(crate) fn client(service: Arc<Service>, sender: Sender, secret: Option<&str>) -> Self {
         let keyring = &service.tokens.keyring;
-        let anonymous = keyring.anonymous();
-        let lookup = (anonymous.is_some() && is_stored(secret)).then_some(Lookup::Due);
-        let identity = match (anonymous, secret) {
-            (Some(anonymous), _) => Identity::Client(anonymous),
-            (None, Some(secret)) => keyring
-                .find(secret)
-                .map_or(Identity::UnknownToken, Identity::Client),
-            (None, None) => Identity::MissingToken,
+        let digest = secret.map(digest);
+        let has_user_secret = digest.is_some_and(|digest| keyring.is_user_secret(&digest));
+        let is_user = sender == Sender::NodeUser || has_user_secret;
+        let anonymous = keyring.anonymous().filter(|_| is_user);
+        let may_be_new = anonymous.is_some() && is_stored(secret) && !has_user_secret;
+        let lookup = may_be_new.then_some(Lookup::Due);
+        let identity = match anonymous.or_else(|| keyring.get(&digest?)) {
+            Some(credential) => Identity::Client(credential),
+            // Clients send the user's secret by themselves if they were given no token.
+            None if secret.is_none() || has_user_secret => Identity::MissingToken,
+            None => Identity::UnknownToken,
         };
         Self {
             service,
             identity,
+            sender,
             lookup,
             window: None,
         }
@@ -144,7 +151,7 @@ impl Caller {
         })
     }
 
-    /// Whether the client got in only because the API is open.
+    /// Whether the client got in only as the node's user, because the API is open.
     pub(crate) fn is_anonymous(&self) -> bool {
         matches!(&self.identity, Identity::Client(token) if token.source == Source::Open)
     }
@@ -176,14 +183,14 @@ impl Caller {
             tokens
                 .wait_until_loaded(deadline.unwrap_or(self.service.deadline))
                 .await?;
-            if is_stored(secret) {
+            if self.lookup.is_some() {
                 // An open API serves the client also without a quorum.
                 drop(tokio::time::timeout(STARTUP_SYNC_GRACE, tokens.sync_for_lookup()).await);
             }
         } else if is_stored(secret) {
             tokens.sync_for_lookup().await?;
         }
-        let mut caller = Self::client(Arc::clone(&self.service), secret);
+        let mut caller = Self::client(Arc::clone(&self.service), self.sender, secret);
         caller.lookup = caller.lookup.and(Some(Lookup::Tried));
         Ok(caller)
     }
@@ -396,8 +403,13 @@ impl Caller {
                 (
                     Code::Unauthorized,
                     "this node is private, and the request has no valid token; use the current one from the file `token` in its data directory \
-                 (for the CLI, set KVDB_TOKEN) or, if another user runs it, start your own with `kvdb peer`",
+                 (the CLI and the clients find it if KVDB_DATA_DIR names that directory) or, if another user runs it, start your own with `kvdb peer`",
                 )
+            }
+            Identity::MissingToken | Identity::UnknownToken
+                if self.service.tokens.keyring.is_open() =>
+            {
+                (Code::Unauthorized, self.sender.refusal())
             }
             Identity::MissingToken => (
                 Code::Unauthorized,

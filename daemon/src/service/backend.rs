@@ -9,6 +9,7 @@ use hoarder::read::{Reader, StreamDemand};
 use hoarder::{Fleet, FleetError, Kvdb, Replica, Serving};
 use kvdb::{Database, DatabaseName, Node, PeerId};
 use kvdb_client::ReadOptions;
+use kvdb_platform::net::LocalUsers;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -39,6 +40,7 @@ pub(crate) struct Service {
     pub(super) node: Node,
     pub(super) id: PeerId,
     pub(crate) tokens: Arc<TokenStore>,
+    pub(super) local_users: LocalUsers,
     pub(super) started: Instant,
     /// Differs for each start, since only this process knows which requests it has already attempted.
     pub(crate) process_id: String,
@@ -81,6 +83,7 @@ impl Service {
             kvdb,
             node,
             tokens,
+            local_users: LocalUsers::open(),
             started: Instant::now(),
             process_id: hex::encode(hoarder::new_request().0),
             stopping: watch::Sender::new(false),
@@ -113,6 +116,10 @@ impl Service {
             done = wait => Ok(done),
             _ = stopping.wait_for(|it| *it) => Err(Problem::new(Code::Closed, detail)),
         }
+    }
+
+    pub(crate) fn data_dir(&self) -> &std::path::Path {
+        self.node.data_dir()
     }
 
     /// This node's id, if it is a fleet member.

@@ -37,7 +37,7 @@ pub(super) fn unix_ms() -> u64 {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::Display)]
 #[strum(serialize_all = "lowercase")]
 pub(super) enum Source {
-    /// No token: the API is open.
+    /// The node's user or root, while the API is open.
     Open,
     Config,
     Node,

@@ -1,6 +1,7 @@
 //! The in-memory table of valid tokens, against which every request is checked.
 //!
-//! The API is open until the first sign of a token from any source. Nothing opens it again.
+//! The API is *open* until the first sign of a token from any source: it serves the node's user and root without one. Nothing opens
+//! it again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,14 +18,20 @@ type TokenTable = BTreeMap<Digest, Arc<Credential>>;
 pub(crate) struct Keyring {
     /// Stands for all clients of an open API. Revoking it closes the API and ends their streams.
     anonymous: Arc<Credential>,
+    /// The contents of the file `token`, for one run. It proves that a client is the node's user, and grants only what that does.
+    user_secret: String,
+    user_digest: Digest,
     tokens: RwLock<BTreeMap<Source, TokenTable>>,
 }
 
 impl Keyring {
     pub(super) fn new(configured: &[Token]) -> Self {
         let anonymous = Credential::new("(anonymous)".into(), Source::Open, Grant::full());
+        let user_secret = new_secret();
         let keyring = Self {
             anonymous: anonymous.into(),
+            user_digest: digest(&user_secret),
+            user_secret,
             tokens: RwLock::default(),
         };
         keyring.configure(configured);
@@ -55,13 +62,19 @@ impl Keyring {
         }
     }
 
-    /// Closes the API, and returns the secret of a new token with full access. The token is not stored.
-    pub(crate) fn issue_private(&self) -> String {
-        let secret = new_secret();
+    pub(crate) fn user_secret(&self) -> &str {
+        &self.user_secret
+    }
+
+    pub(super) fn is_user_secret(&self, digest: &Digest) -> bool {
+        *digest == self.user_digest
+    }
+
+    /// Closes the API, and makes the user's secret a token with full access. The token is not stored.
+    pub(crate) fn make_private(&self) {
         let token = Credential::new("(private)".into(), Source::Private, Grant::full());
-        self.replace(Source::Private, vec![(digest(&secret), token)]);
+        self.replace(Source::Private, vec![(self.user_digest, token)]);
         self.require_tokens();
-        secret
     }
 
     pub(super) fn is_private(&self) -> bool {
@@ -88,7 +101,7 @@ impl Keyring {
         }
     }
 
-    /// The credential of every client, while the API is open.
+    /// The credential of the node's user, while the API is open.
     pub(super) fn anonymous(&self) -> Option<Arc<Credential>> {
         self.is_open().then(|| Arc::clone(&self.anonymous))
     }

@@ -45,6 +45,7 @@ pub(crate) mod repair;
 pub(crate) mod replicas;
 pub(crate) mod salvage;
 pub(crate) mod scrape;
+mod sender;
 pub(crate) mod snapshot;
 mod timeliness;
 mod token_store;
@@ -64,6 +65,7 @@ pub(crate) use errors::{ReadProblem, blocking};
 pub(crate) use hoarder::Kvdb;
 pub(crate) use hoarder::read::{StreamDemand, StreamKind};
 pub(crate) use peer_text::{peer_text, with_peer_text};
+pub(crate) use sender::Sender;
 
 fn strings(items: impl IntoIterator<Item: ToString>) -> Vec<String> {
     items.into_iter().map(|item| item.to_string()).collect()

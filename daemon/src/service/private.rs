@@ -1,4 +1,4 @@
-//! Remembers that a node is private: that its API requires a token, and each start issues one for the user who runs it.
+//! Remembers that a node is private: that its API requires a token even of its own user, and accepts the one in the file `token`.
 
 use kvdb::Node;
 use kvdb::internal::Sharing;

@@ -265,7 +265,7 @@ impl TokenStore {
     fn load_node(&self) -> Result<(), ReadError> {
         let mut known = self.records.lock();
         let records = self.node.local_records();
-        // Also without the daemon, which issues a private node's token, that node stays closed.
+        // Also without the daemon, which makes a private node's token valid, that node stays closed.
         if !records
             .as_ref()
             .is_ok_and(|it| !it.contains_key(private::RECORD))

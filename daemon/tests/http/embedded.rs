@@ -1,5 +1,7 @@
 //! The HTTP interface of an embedded node.
 
+use std::os::unix::fs::MetadataExt as _;
+
 use daemon::config::Settings;
 use daemon::embedded::{ServeError, serve, serve_with};
 use hoarder::Kvdb;
@@ -38,6 +40,25 @@ async fn embedded_node_serves_console_metrics_and_keys_in_every_mode() {
         server.stop().await;
         kvdb.close().await.unwrap();
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn embedded_node_has_a_private_directory_and_a_token_file_while_it_is_served() {
+    let parent = tempfile::tempdir().unwrap();
+    let directory = parent.path().join("data");
+    let kvdb = Kvdb::builder(&directory).open().await.unwrap();
+    assert_eq!(directory.metadata().unwrap().mode() & 0o777, 0o700);
+    let server = serve(&kvdb, "127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", server.address());
+    let secret = std::fs::read_to_string(directory.join("token")).unwrap();
+    let bearer = format!("Bearer {}", secret.trim());
+    let forwarded = ("x-forwarded-for", "192.0.2.1");
+    let status = |headers: &[(&str, &str)]| send(&url, "GET", "/metrics", headers, b"").status;
+    assert_eq!(status(&[forwarded]), 401);
+    assert_eq!(status(&[forwarded, ("authorization", &bearer)]), 200);
+    server.stop().await;
+    assert!(!directory.join("token").exists());
+    kvdb.close().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -58,8 +58,6 @@ pub struct Started {
     pub kvdb: Kvdb,
     /// The node has founded or formed its fleet in this run.
     pub is_founder: bool,
-    /// The node runs as `kvdb peer` for the first time.
-    pub is_new_peer: bool,
     /// Present if the node has joined by the fleet's secret, and may still have to remove the member that it replaces.
     pub replacement: Option<Replacement>,
 }
@@ -232,15 +230,15 @@ impl Startup {
                 .await
                 .map_err(|cause| FleetError::Start { cause })?;
         }
-        let is_peer = self.is_peer && fleet.is_none() && replica.is_none();
-        let is_new_peer = is_peer && mark_peer(node.clone()).await;
+        if self.is_peer && fleet.is_none() && replica.is_none() {
+            mark_peer(node.clone()).await;
+        }
         let mut kvdb = Kvdb::assemble(node, fleet, replica);
         kvdb.groups = groups;
         kvdb.databases.durability = self.durability;
         Ok(Started {
             kvdb,
             is_founder: is_new && !is_invited,
-            is_new_peer,
             replacement,
         })
     }

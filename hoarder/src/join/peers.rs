@@ -16,17 +16,15 @@ use crate::{FleetError, Replica};
 /// The local flag of a node that has run as `kvdb peer`, and so has kept its databases private.
 const PEER: &str = "peer";
 
-/// Records that the node runs as `kvdb peer`, and returns whether it does so for the first time. A start must work on a full disk, so a
-/// failure is only logged.
-pub(crate) async fn mark_peer(node: Node) -> bool {
+/// Records that the node runs as `kvdb peer`. A start must work on a full disk, so a failure is only logged.
+pub(crate) async fn mark_peer(node: Node) {
     let mark = move || {
         let is_new = is_peer(&node).is_ok_and(|it| !it);
         if is_new && let Err(error) = node.set_local_flag(PEER) {
             tracing::warn!(%error, "cannot mark the directory as a peer's; until the next start, `kvdb up` may accept it without `--leave-peers`");
         }
-        is_new
     };
-    kvdb::task::spawn_blocking(mark).await.unwrap_or_default()
+    drop(kvdb::task::spawn_blocking(mark).await);
 }
 
 fn is_peer(node: &Node) -> Result<bool, FleetError> {

@@ -13,7 +13,7 @@ from pathlib import Path
 import kvdb
 import pytest
 
-from cluster import BINARY, ENVIRONMENT, ROOT, TIMEOUT, Cluster, Node, run, server, wait_until
+from cluster import ADMIN_TOKEN, BINARY, ENVIRONMENT, ROOT, TIMEOUT, Cluster, Node, run, server, wait_until
 from windows.wine import AWKWARD_NAME, LINUX, PYTHON, VENV, WORK, Console, console, stop, windows_path
 
 KILLS = 5
@@ -36,8 +36,9 @@ def default_peer(*flags: str) -> Iterator[Console]:
 
 
 def attempt(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
+    variables = ENVIRONMENT | {"KVDB_TOKEN": ADMIN_TOKEN}
     return subprocess.run(
-        [BINARY, *arguments], env=ENVIRONMENT, capture_output=True, text=True, timeout=TIMEOUT, check=False
+        [BINARY, *arguments], env=variables, capture_output=True, text=True, timeout=TIMEOUT, check=False
     )
 
 
@@ -49,7 +50,9 @@ def test_zip_and_wheel_have_the_same_binary() -> None:
 @pytest.mark.parametrize("founder", ["windows", "linux"])
 def test_peer_shares_with_a_linux_peer(cluster: Cluster, tmp_path: Path, founder: str) -> None:
     def at(system: str, *arguments: str | Path) -> str:
-        command: list[str | Path] = [BINARY] if system == "windows" else [LINUX, "--server", linux.url]
+        command: list[str | Path] = (
+            [BINARY] if system == "windows" else [LINUX, "--server", linux.url, "--token", ADMIN_TOKEN]
+        )
         return run(*command, *arguments, KVDB_DB="notes").strip()
 
     linux = cluster.add()
@@ -94,7 +97,7 @@ def test_cli_finds_the_private_peer_of_its_user_on_another_port(cluster: Cluster
 
 def test_confirmed_writes_survive_kills_under_load(cluster: Cluster) -> None:
     def write(url: str, killed: threading.Event) -> None:
-        with kvdb.Client(url, retry_for=0) as db:
+        with kvdb.Client(url, token=peer.token, retry_for=0) as db:
             while True:
                 key = f"/{secrets.token_hex(8)}"
                 value = secrets.token_bytes(secrets.choice([10, 1000, 100_000]))
@@ -121,7 +124,7 @@ def test_confirmed_writes_survive_kills_under_load(cluster: Cluster) -> None:
         for writer in writers:
             writer.result()
         peer.start(command="peer")
-        with kvdb.Client(peer.url) as db:
+        with kvdb.Client(peer.url, token=peer.token) as db:
             stored = {entry.key: entry.value for entry in db.list()}
         assert [key for key, value in confirmed.items() if stored.get(key) != value] == []
     stop(peer)
@@ -180,7 +183,7 @@ def test_cli_backs_up_a_node_on_the_other_system(cluster: Cluster, tmp_path: Pat
         node = cluster.add()
         node.start([node_binary], "peer")
         node.put("/key", b"value")
-        run(cli, "backup", path, "--server", node.url)
+        run(cli, "backup", path, "--server", node.url, KVDB_TOKEN=ADMIN_TOKEN)
         assert "/key" in run(node_binary, "export", "--backup", path)
 
 

@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 import kvdb
 import pytest
 
-from cluster import TIMEOUT, Cluster, Node, is_listening, run, wait_until
+from cluster import ADMIN_TOKEN, TIMEOUT, Cluster, Node, is_listening, run, wait_until
 from windows.wine import AWKWARD_NAME, LINUX, PYTHON, VENV, Console, console, windows_path
 
 
@@ -112,14 +112,18 @@ def test_node_outlasts_the_ctrl_c_of_its_program(tmp_path: Path) -> None:
 def test_ctrl_c_interrupts_the_blocking_client(node: Node, call: str) -> None:
     code = f"""
         import threading
-        db = kvdb.Client(sys.argv[1])
+        db = kvdb.Client(sys.argv[1], token=sys.argv[2])
         threading.Timer(1, print, ["waiting"]).start()
         try:
             {call}
         except KeyboardInterrupt:
             print("interrupted", db.get("/absent"))
     """
-    with kvdb.Client(node.url) as db, db.lock("/lock", ttl=10 * TIMEOUT), python(code, node.url) as program:
+    with (
+        kvdb.Client(node.url, token=ADMIN_TOKEN) as db,
+        db.lock("/lock", ttl=10 * TIMEOUT),
+        python(code, node.url, ADMIN_TOKEN) as program,
+    ):
         assert program.read_line() == "waiting"
         program.press_ctrl_c()
         assert program.finish().strip() == "interrupted None"
@@ -129,7 +133,7 @@ def test_blocking_client_leaves_ctrl_c_to_the_event_loop_of_its_program(node: No
     code = """
         import asyncio
         async def main():
-            kvdb.Client(sys.argv[1]).get("/absent")
+            kvdb.Client(sys.argv[1], token=sys.argv[2]).get("/absent")
             asyncio.get_running_loop().call_later(0.1, print, "waiting")
             await asyncio.sleep(600)
         try:
@@ -137,7 +141,7 @@ def test_blocking_client_leaves_ctrl_c_to_the_event_loop_of_its_program(node: No
         except KeyboardInterrupt:
             print("interrupted")
     """
-    with python(code, node.url) as program:
+    with python(code, node.url, ADMIN_TOKEN) as program:
         assert program.read_line() == "waiting"
         program.press_ctrl_c()
         assert program.finish().strip() == "interrupted"

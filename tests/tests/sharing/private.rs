@@ -1,4 +1,4 @@
-//! `kvdb peer --private`. `networks::homes::users` has a second user and the default ports.
+//! `kvdb peer --private`, and the token file. `networks::homes::users` has a second user and the default ports.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader};
@@ -97,16 +97,6 @@ fn private_peer_serves_only_the_token_of_its_run_until_it_is_opened() {
     assert!(!is_open(&node));
 }
 
-#[test]
-fn only_the_first_start_of_an_open_peer_says_who_has_access() {
-    let mut node = Node::new(program());
-    for _ in 0..2 {
-        start(&mut node, &["peer"]);
-        node.stop();
-        assert_eq!(node.log().matches("every user of this machine").count(), 1);
-    }
-}
-
 /// The head of the request that the owner's CLI sends to a listener.
 fn request_to(listener: &TcpListener, node: &Node, servers: &str) -> String {
     let mut command = owner(node, &["get", "/diary", "--server", servers]);
@@ -128,6 +118,14 @@ fn token_goes_to_no_other_server_and_not_to_the_port_of_a_dead_peer() {
     assert_eq!(token(&node), secret);
     let successor = TcpListener::bind(("127.0.0.1", node.http)).unwrap();
     assert!(!request_to(&successor, &node, &node.url()).contains(&secret));
+}
+
+#[test]
+fn console_link_has_no_token_if_the_node_knows_the_user() {
+    let mut node = Node::new(program());
+    start(&mut node, &["peer"]);
+    let link = stdout(owner(&node, &["console", "--print"]).env_remove("KVDB_SERVER"));
+    assert_eq!(link.trim(), format!("{}/ui/", node.url()));
 }
 
 #[test]

@@ -31,7 +31,7 @@ pub struct TokenInfo {
     pub name: String,
     pub prefix: Option<String>,
     pub scopes: Vec<String>,
-    /// Where the token is kept: `config`, `node`, `fleet`, or `private` for that of `--private`. `open` stands for a client of an API without tokens.
+    /// Where the token is kept: `config`, `node`, `fleet`, or `private` for that of `--private`. `open` stands for the node's user on an API without tokens.
     pub source: String,
 }
 

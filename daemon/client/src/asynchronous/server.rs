@@ -135,6 +135,8 @@ pub(super) struct Server {
     /// A reverse proxy may serve the node below a path.
     base: String,
     headers: HeaderMap,
+    /// For the token, which may change with each start of the node.
+    settings: Client,
     fleet: FleetId,
     processes: Arc<Processes>,
     max_delay: Option<Duration>,
@@ -165,9 +167,8 @@ impl Server {
         let mut headers = HeaderMap::new();
         headers.insert(header::HOST, authority.as_str().parse().map_err(malformed)?);
         headers.insert(header::USER_AGENT, HeaderValue::from_static("kvdb-client"));
-        if let Some(token) = &settings.token {
-            let bearer = HeaderValue::try_from(format!("Bearer {token}"));
-            headers.insert(header::AUTHORIZATION, bearer.map_err(malformed)?);
+        if let Some(authorization) = settings.authorization(url) {
+            HeaderValue::try_from(authorization).map_err(malformed)?;
         }
         let tls = secure.then(|| settings.tls.config()).transpose();
         Ok(Self {
@@ -179,6 +180,7 @@ impl Server {
             addresses: Host::new(format!("{}:{port}", authority.host())),
             base: uri.path().trim_end_matches('/').to_owned(),
             headers,
+            settings: settings.clone(),
             fleet: settings.fleet.clone(),
             processes: Arc::clone(&settings.processes),
             max_delay: settings.max_delay,
@@ -260,6 +262,10 @@ impl Server {
         .concat()
         .try_into()?;
         *request.headers_mut() = self.headers.clone();
+        if let Some(authorization) = self.settings.authorization(&self.url) {
+            let value = authorization.try_into()?;
+            request.headers_mut().insert(header::AUTHORIZATION, value);
+        }
         self.fleet.expect(request.headers_mut());
         request
             .headers_mut()

@@ -22,7 +22,7 @@ export function signIn() {
     muted(
       "The token stays in this tab. An administrator can create one with ",
       h("code", {}, "kvdb token create"),
-      ". On a private peer, run ",
+      ". If you run this node and have created none, run ",
       h("code", {}, "kvdb console"),
       " instead.",
     ),

@@ -4,9 +4,9 @@ use std::sync::{Arc, LazyLock};
 
 use super::{Caller, Identity};
 use crate::config::Scope;
-use crate::service::Service;
 use crate::service::credential::{Credential, Source};
 use crate::service::grant::Grant;
+use crate::service::{Sender, Service};
 
 pub(super) static AGENT: LazyLock<Credential> = LazyLock::new(|| {
     let grant = Grant::unlimited([Scope::Read, Scope::Write]);
@@ -42,6 +42,7 @@ impl Caller {
         Self {
             service: Arc::clone(service),
             identity: Identity::Agent(tokens.into()),
+            sender: Sender::Unknown,
             lookup: None,
             window: None,
         }
@@ -78,6 +79,7 @@ impl Caller {
         Some(Self {
             service: Arc::clone(service),
             identity,
+            sender: Sender::Unknown,
             lookup: None,
             window: None,
         })

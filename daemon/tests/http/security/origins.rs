@@ -9,8 +9,10 @@ use crate::support::send;
 const LISTED: &str = "https://app.example";
 const ORIGINS: &str = "http.allowed_origins = ['HTTPS://App.example:443/', 'tauri://app']\n";
 const KEY: &str = "/v1/databases/d/keys/k";
-const UNLISTED: [&str; 5] = [
+const UNLISTED: [&str; 7] = [
     "https://other.example",
+    "http://localhost:3000",
+    "http://127.0.0.1:3000",
     "http://app.example",
     "https://app.example:8443",
     "https://app.example.other.example",
@@ -48,9 +50,7 @@ fn open_api_serves_listed_origins_and_still_guards_host_and_other_origins() {
         assert_eq!(verdict(&preflight(&node, origin, KEY)), (204, Some(origin)));
         assert_eq!(verdict(&put(&[("origin", origin)])), (200, Some(origin)));
     }
-    // A local page passes the guard, but cannot read the response.
-    let local = put(&[("origin", "http://localhost:3000")]);
-    assert_eq!(verdict(&local), (200, None));
+    assert_eq!(verdict(&put(&[("origin", &node.url)])), (200, None));
 }
 
 #[test]

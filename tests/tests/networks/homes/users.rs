@@ -3,10 +3,13 @@
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 
-use harness::{Node, output, program, stdout};
+use harness::{Node, Process, output, program, stdout, wait_for};
 
 use super::machine::{Machine, assert_says};
 use super::topology::Internet;
+
+const ANOTHER_USER: &str = "another user runs this node";
+const STOPPED: &str = "no node is serving your data directory";
 
 /// An account on a machine, with its own home directory.
 struct User(Node);
@@ -63,16 +66,16 @@ fn two_users_of_one_machine_each_get_their_own_peer() {
     let home = net.home();
     let machine = home.laptop();
     let [mut ann, mut bob] = [60_001, 60_002].map(|id| User::new(&machine, id));
-    ann.start("peer --private");
+    ann.start("peer");
     ann.run("put /diary ann");
     for line in ["get /diary", "put /diary bob", "share default"] {
-        bob.fails(2, line, "is private");
+        bob.fails(2, line, ANOTHER_USER);
     }
     ann.fails(3, "peer", "already running");
     bob.fails(3, "peer --http-listen 127.0.0.1:7070", "http.listen");
     bob.fails(3, "peer --p2p-listen /ip4/0.0.0.0/tcp/7071", "in use");
 
-    let log = bob.start("peer --private");
+    let log = bob.start("peer");
     for phrase in [
         "uses port 7170",
         "uses port 7171",
@@ -86,16 +89,16 @@ fn two_users_of_one_machine_each_get_their_own_peer() {
         ["ann", "bob"]
     );
     assert_eq!(bob.run("get /diary --server 127.0.0.1:7170"), "bob");
-    bob.fails(2, "get /diary --server 127.0.0.1:7070", "is private");
-    ann.fails(2, "get /diary --server 127.0.0.1:7170", "is private");
+    bob.fails(2, "get /diary --server 127.0.0.1:7070", ANOTHER_USER);
+    ann.fails(2, "get /diary --server 127.0.0.1:7170", ANOTHER_USER);
     let phone = home.laptop().running("peer");
     phone.subscribe(&bob.run("share notes"));
 
     // The ports stay, also once the defaults are free.
     ann.0.stop();
     bob.0.kill();
-    bob.fails(3, "get /diary", "127.0.0.1:7070");
-    ann.fails(3, "get /diary", "your peer is not running");
+    bob.fails(3, "get /diary", STOPPED);
+    ann.fails(3, "get /diary", STOPPED);
     let log = bob.start("peer");
     assert!(!log.contains("in use"), "{log}");
     assert_says(&log, "ready http://127.0.0.1:7170");
@@ -106,20 +109,61 @@ fn two_users_of_one_machine_each_get_their_own_peer() {
 
 #[test]
 #[ignore = "needs root for network namespaces"]
-fn cli_stays_at_the_default_port_unless_the_default_peer_has_moved_by_itself() {
+fn cli_calls_the_default_port_only_for_a_user_without_a_data_directory() {
     let mut machine = Machine::offline();
     let mut user = User::new(&machine, 60_001);
     machine.start("peer");
-    machine.run("put /owner root");
-    for line in [
-        "peer --private --http-listen 127.0.0.1:7080",
-        "peer --private --data-dir other",
-    ] {
-        user.start(line);
-        assert_eq!(user.run("get /owner"), "root");
-        user.0.stop();
-    }
+    user.start("peer --data-dir other");
+    user.fails(2, "get /owner", ANOTHER_USER);
+    stdout(
+        user.command("put /owner other")
+            .env("KVDB_DATA_DIR", "other"),
+    );
+    user.0.stop();
+    let stopped = output(user.command("get /owner").env("KVDB_DATA_DIR", "other"), "");
+    assert_eq!(stopped.status.code(), Some(3));
+
+    user.start("peer --http-listen 127.0.0.1:7080");
+    user.run("put /owner default");
+    assert_eq!(user.run("get /owner --server 127.0.0.1:7080"), "default");
+    user.0.stop();
+    user.fails(3, "get /owner", STOPPED);
     user.fails(3, "up --data-dir fleet", "http.listen");
+}
+
+#[test]
+#[ignore = "needs root for network namespaces"]
+fn nothing_goes_to_the_user_who_has_taken_the_port_of_a_stopped_peer() {
+    let machine = Machine::offline();
+    let [mut ann, mut bob] = [60_001, 60_002].map(|id| User::new(&machine, id));
+    bob.start("peer");
+    bob.run("put /first 1");
+    let [events, job] = ["events", "job"].map(|name| bob.0.path(name));
+    let has = |path, text| std::fs::read_to_string(path).is_ok_and(|all| all.contains(text));
+    let _watch = Process::logged(&mut bob.command("watch / --list"), &events);
+    let mut lock = bob.command("lock /lock --ttl 3s -- sh -c");
+    let mut lock = Process::logged(lock.arg("echo locked; sleep 600"), &job);
+    wait_for("the watch and the lock", || {
+        has(&events, "/first") && has(&job, "locked")
+    });
+
+    bob.0.kill();
+    assert_says(&ann.start("peer"), "ready http://127.0.0.1:7070");
+    for line in ["put /password x", "get /first", "status", "console"] {
+        bob.fails(3, line, STOPPED);
+    }
+    // The lock is lost after its renewals have failed, while the watch keeps reconnecting.
+    assert_eq!(lock.wait().code(), Some(4));
+    assert!(!ann.0.log().contains("authentication failed"));
+    assert_eq!(ann.run("count"), "0");
+
+    assert_says(&bob.start("peer"), "ready http://127.0.0.1:7170");
+    bob.run("put /second 2");
+    wait_for("the watch to follow", || has(&events, "/second"));
+    assert!(!ann.0.log().contains("authentication failed"));
+    // Ann's node would have logged a request.
+    bob.fails(2, "get /first --server 127.0.0.1:7070", ANOTHER_USER);
+    ann.0.wait_log("authentication failed");
 }
 
 #[test]
