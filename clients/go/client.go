@@ -26,7 +26,8 @@ type Config struct {
 	Servers []string
 	// Database is the name of the database; "default" if empty.
 	Database string
-	// Token is a bearer token.
+	// Token is a bearer token. If it is empty, a request to the URL of a node that runs in KVDB_DATA_DIR or in the default data
+	// directory has the token from that directory.
 	Token string
 	// TLS sets certificate authorities and a client certificate; by default the system's authorities.
 	TLS *tls.Config
@@ -51,6 +52,7 @@ type Client struct {
 	database     string
 	base         string
 	token        string
+	directories  []string
 	retryFor     time.Duration
 	probeTimeout time.Duration
 	maxDelay     time.Duration
@@ -110,6 +112,7 @@ func New(config Config) (*Client, error) {
 		database:     config.Database,
 		base:         "/v1/databases/" + config.Database + "/",
 		token:        config.Token,
+		directories:  dataDirectories(),
 		retryFor:     config.RetryFor,
 		probeTimeout: cmp.Or(config.ProbeTimeout, probeTimeout),
 		maxDelay:     config.MaxDelay,
@@ -166,6 +169,7 @@ func (c *Client) Database(name string) (*Client, error) {
 		database:     name,
 		base:         "/v1/databases/" + name + "/",
 		token:        c.token,
+		directories:  c.directories,
 		retryFor:     c.retryFor,
 		probeTimeout: c.probeTimeout,
 		maxDelay:     c.maxDelay,

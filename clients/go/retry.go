@@ -269,7 +269,7 @@ func (c *Client) attempt(parent context.Context, server *server, call call, read
 		abort(nil)
 		return invalid("invalid request: %w", err)
 	}
-	c.addHeaders(request.Header, call.header)
+	c.addHeaders(server, request.Header, call.header)
 	if notAfter != "" {
 		request.Header.Set("kvdb-not-after-ms", notAfter)
 	}
@@ -337,10 +337,10 @@ func (c *Client) attempt(parent context.Context, server *server, call call, read
 	return failure
 }
 
-func (c *Client) addHeaders(header, own http.Header) {
+func (c *Client) addHeaders(server *server, header, own http.Header) {
 	maps.Copy(header, own)
-	if c.token != "" {
-		header.Set("Authorization", "Bearer "+c.token)
+	if token := c.tokenFor(server.url); token != "" {
+		header.Set("Authorization", "Bearer "+token)
 	}
 	// The client keeps to the first fleet that responds. Servers of any other refuse it.
 	if id := c.fleet.Load(); id != nil {

@@ -20,7 +20,7 @@ export default defineConfig(
     files: ["src/*.ts"],
     rules: {
       "no-restricted-globals": ["error", "Buffer", "process", "setImmediate"],
-      "no-restricted-imports": ["error", { patterns: [{ regex: "^(?!\\./[\\w-]+\\.js$)" }] }],
+      "no-restricted-imports": ["error", { patterns: [{ regex: "^(?!\\./[\\w-]+\\.js$)", allowTypeImports: true }] }],
     },
   },
   {

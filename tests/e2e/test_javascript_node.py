@@ -5,6 +5,7 @@ import os
 import select
 import shutil
 import signal
+import socket
 import stat
 import subprocess
 import time
@@ -249,6 +250,27 @@ def test_example_of_the_manual_prints_its_output(
     script = f"{program('ip')} link set lo up && PATH={binaries} {program('node')} main.mjs"
     output = run(program("unshare"), "--net", "--map-root-user", "sh", "-c", script, cwd=tmp_path)
     assert output == manual.code("clients/javascript.md", "text")[index]
+
+
+def test_clients_of_a_peer_use_no_web_proxy(launch: Launch, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as proxy:
+        address = f"http://127.0.0.1:{proxy.getsockname()[1]}"
+        for name, value in {"NODE_USE_ENV_PROXY": "1", "http_proxy": address, "no_proxy": ""}.items():
+            monkeypatch.setitem(ENVIRONMENT, name, value)
+            monkeypatch.setitem(ENVIRONMENT, name.upper(), value)
+        application = launch()
+        application.start(tmp_path / "data")
+        assert (
+            application("""
+            await db.put("/key", "value");
+            await db.database("other").createDatabase();
+            return (await kvdb.connect(db.url, { token: db.token }).get("/key")).text""")
+            == "value"
+        )
+        assert not select.select([proxy], [], [], 0)[0]
+        # The settings are in effect.
+        application("fetch(db.url).catch(() => undefined)")
+        assert select.select([proxy], [], [], TIMEOUT)[0]
 
 
 def test_types_check_in_a_project_without_those_of_node(packages: Packages) -> None:

@@ -1,5 +1,6 @@
 /** One server: a request through `fetch`, its response, and the cause of its failure. */
 
+import { IS_PAGE } from "./builtin.js";
 import { type Bytes, decodeText, MAX_BODY_BYTES } from "./encoding.js";
 import { KvdbError, messageOf, Misconfigured } from "./errors.js";
 import { Liveness } from "./liveness.js";
@@ -7,9 +8,6 @@ import type { Scope, Scopes } from "./scope.js";
 
 export type Fetch = (url: string, init: RequestInit) => Promise<Response>;
 export type Body = Bytes | Blob | ReadableStream<Uint8Array>;
-
-/** Whether this is a web page or one of its workers. */
-export const IS_PAGE = "document" in globalThis || "WorkerGlobalScope" in globalThis;
 
 /** Above the longest deadline of a server, and three keep-alives of a watch. */
 const RESPONSE_TIMEOUT_MS = 75_000;

@@ -1,5 +1,6 @@
 /** Requests, with failover and retries. */
 
+import { IS_PAGE } from "./builtin.js";
 import { type Call, hasPrecondition, isChange, target } from "./call.js";
 import {
   conclude,
@@ -13,9 +14,11 @@ import {
 } from "./errors.js";
 import { UPLOAD_STEP_BYTES } from "./liveness.js";
 import { type Address, type Locate, Locator } from "./locator.js";
+import { directFetch, isDirect } from "./loopback.js";
 import { checkedList, checkedMs, checkOptions } from "./model.js";
+import { dataDirectories, findToken } from "./own-node.js";
 import { Scopes } from "./scope.js";
-import { checkedToken, checkedUrl, type Fetch, IS_PAGE, type Reply, Server } from "./server.js";
+import { checkedToken, checkedUrl, type Fetch, type Reply, Server } from "./server.js";
 import { after, backoff, MIN_DEADLINE_MS, now, Semaphore, sleep } from "./waiting.js";
 
 /** Further calls of a lane queue, so that a burst uses up neither file descriptors nor a server's connections. */
@@ -36,6 +39,7 @@ export type Servers = string | readonly string[] | Locate;
 export interface ConnectOptions {
   /** By default `default`. */
   database?: string;
+  /** Under Node, the default for a node that runs in `KVDB_DATA_DIR` or the default data directory is the token there. */
   token?: string | null;
   /** How long a call is retried after temporary failures; by default 10,000. */
   retryForMs?: number;
@@ -73,6 +77,7 @@ export class Transport {
   readonly #options: ConnectOptions;
   readonly #locator: Locator | undefined;
   readonly #headers: Record<string, string> = {};
+  readonly #directories = dataDirectories();
   readonly #retryForMs: number;
   readonly #maxDelayMs: number | undefined;
   readonly #lanes = new Map<string, Semaphore>();
@@ -91,7 +96,7 @@ export class Transport {
     const defaultTimeoutMs = urls.length > 1 ? 1000 : IS_PAGE ? Infinity : 6000;
     const timeoutMs = checkedMs("probeTimeoutMs", options.probeTimeoutMs ?? defaultTimeoutMs, 1);
     const failOver = (server: Server) => this.failOver(server);
-    this.servers = urls.map((url) => new Server(url, options.fetch ?? fetch, timeoutMs, this.scopes, failOver));
+    this.servers = urls.map((url) => new Server(url, options.fetch ?? directFetch, timeoutMs, this.scopes, failOver));
     if (!this.servers[0]) throw new TypeError("no server given; pass a URL such as http://127.0.0.1:7070");
     this.current = this.servers[0];
     this.database = checkedDatabase(options.database);
@@ -306,6 +311,13 @@ export class Transport {
     this.#useToken(token);
   }
 
+  /** A request that passes through another `fetch` may not go straight to the node, so it gets no token from a file. */
+  #ownToken({ url }: Server): Record<string, string> {
+    if (this.#headers.authorization || this.#options.fetch || !isDirect(url)) return {};
+    const token = findToken(this.#directories, url);
+    return token ? { authorization: `Bearer ${token}` } : {};
+  }
+
   async #request<T>(server: Server, call: Call, read: (reply: Reply) => T | Promise<T>): Promise<T> {
     const { method, body, deadline, isUpload } = call;
     const headers = { ...this.#headers, ...call.headers };
@@ -318,6 +330,7 @@ export class Transport {
     // The bound would end an upload that is still being sent.
     if (needsHealth && isChange(call) && !isUpload) Object.assign(headers, await this.#prepareChange(server, call));
     if (deadline && deadline.leftMs <= 0) throw deadline.expired("earlier requests");
+    Object.assign(headers, this.#ownToken(server));
     const path = call.route === "/healthz" ? call.route : target(call, this.database);
     const scope = this.scopes.open(call.signal);
     const began = now();

@@ -7,8 +7,8 @@
  * A page without them, as one on plain HTTP from another machine, only takes short turns with pauses in between.
  */
 
+import { IS_PAGE } from "./builtin.js";
 import type { Scope } from "./scope.js";
-import { IS_PAGE } from "./server.js";
 import { after, now, Semaphore } from "./waiting.js";
 
 const KEPT_CONNECTIONS = 2;

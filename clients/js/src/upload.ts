@@ -1,9 +1,10 @@
 /** Uploads of files, whose retries continue where the last attempt has ended. */
 
+import { IS_PAGE } from "./builtin.js";
 import type { Call, Cancellable, Params } from "./call.js";
 import { conclude, hasCode, KvdbError, MaybeWritten, messageOf } from "./errors.js";
 import { checkedKey, checkOptions, has, required, toBytes, type Value } from "./model.js";
-import { IS_PAGE, type Server } from "./server.js";
+import type { Server } from "./server.js";
 import { Sha256 } from "./sha256.js";
 import type { Transport } from "./transport.js";
 

@@ -64,6 +64,7 @@ import subprocess
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -74,6 +75,7 @@ LANGUAGES = ["python", "asyncio", "go", "rust", "tokio", "javascript"]
 RUST_DRIVER = BINARY.parent / "examples/conformance"
 
 
+@cache
 def commands(packages: Packages) -> dict[str, Sequence[str | Path]]:
     """The drivers of the clients that have every call."""
     assert RUST_DRIVER.exists(), f"{RUST_DRIVER} is missing; run `cargo build --example conformance`"
@@ -94,9 +96,10 @@ def commands(packages: Packages) -> dict[str, Sequence[str | Path]]:
 def javascript_command(packages: Packages) -> Sequence[str | Path]:
     """The driver of the client that has no leases."""
     directory = packages.javascript / "driver"
-    (directory / "node_modules").mkdir(parents=True)
-    # Only the driver needs this, for its TLS settings.
-    (directory / "node_modules/undici").symlink_to(NODE_TOOLS / "undici")
+    if not directory.exists():
+        (directory / "node_modules").mkdir(parents=True)
+        # Only the driver needs this, for its TLS settings.
+        (directory / "node_modules/undici").symlink_to(NODE_TOOLS / "undici")
     return [program("node"), shutil.copy(ROOT / "clients/js/test/driver.js", directory)]
 
 

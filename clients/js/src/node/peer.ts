@@ -21,7 +21,7 @@ const RETRY_WINDOW_MS = 2000;
 const RETRY_DELAY_MS = 200;
 /** The node's entries in its directory (docs/design/formats.md), and their drafts. The Python client has the same list. */
 const OWN_FILES =
-  /^(store|identity|peers|holders|purges|shards|drops|(fleet|watch)-time|replica|rebase|excluded|salvage|backup-view|token|running|owners)(\.(key|state|past|new|old))?$/;
+  /^(store|identity|peers|holders|purges|shards|drops|(fleet|watch)-time|replica|rebase|excluded|salvage|backup-view|token|running|pid|owners)(\.(key|state|past|new|old))?$/;
 
 /** A process that attaches uses only `database`, `timeoutMs` and `onLog`. Its `durability` and any `settings` must be those of the first. */
 export interface PeerOptions {

@@ -38,7 +38,8 @@ class AsyncClient(Keys, Files, Backlogs, Salvage, Trash):
         servers: URLs of members of one fleet, as a sequence or separated by commas. `HOST:PORT` means HTTP, or
             HTTPS with `tls`.
         database: The name of the database.
-        token: A bearer token.
+        token: A bearer token. By default, a request to the URL of a node that runs in `KVDB_DATA_DIR` or in the default
+            data directory has the token from that directory.
         tls: Certificate authorities and a client certificate for `https` servers; by default the system's authorities.
         retry_for: How long a call starts new attempts after temporary failures. With 0, it tries each server once.
         probe_timeout: How long a health probe may go unanswered before a waiting call leaves its server; by default 1 s,

@@ -35,7 +35,7 @@ MEMBER_FILES = ("fleet.state", "fleet.roster")
 # The node's entries in its directory (docs/design/formats.md), and their drafts.
 OWN_FILES = (
     r"(store|identity|peers|holders|purges|shards|drops|(fleet|watch)-time|replica|rebase|excluded|salvage|backup-view"
-    r"|token|running|owners)(\.(key|state|past|new|old))?"
+    r"|token|running|pid|owners)(\.(key|state|past|new|old))?"
 )
 # With such an invitation, `kvdb up` would add a member to the fleet. The CBOR array of hoarder/proto/src/join/token.rs
 # begins with the secret, the issuer and the role.

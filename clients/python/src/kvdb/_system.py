@@ -1,4 +1,4 @@
-"""What differs between operating systems: child processes, waits, clocks, permissions and syncs."""
+"""What differs between operating systems: child processes, waits, clocks, permissions, locks and syncs."""
 
 import asyncio
 import math
@@ -59,6 +59,9 @@ if sys.platform == "win32":
     _kernel.CreateFileW.restype = ctypes.c_ssize_t
     _security = ctypes.WinDLL("advapi32", use_last_error=True)
 
+    _GENERIC_READ = 0x8000_0000
+    _LOCKFILE_FAIL_IMMEDIATELY = 1
+    _ERROR_LOCK_VIOLATION = 33
     _SE_FILE_OBJECT = 1
     _DACL = 0x4
     _PROTECTED_DACL = 0x8000_0000
@@ -193,6 +196,22 @@ if sys.platform == "win32":
         _check(handle != -1, path)
         return msvcrt.open_osfhandle(handle, os.O_NOINHERIT)
 
+    def user_data() -> str:
+        return os.environ.get("LOCALAPPDATA", "")
+
+    def open_shared(path: str) -> int:
+        """Opens a file for reading, and lets a node that is starting replace it meanwhile."""
+        handle = _kernel.CreateFileW(path, _GENERIC_READ, _FILE_SHARE_ALL, None, _OPEN_EXISTING, 0, None)
+        _check(handle != -1, path)
+        return msvcrt.open_osfhandle(handle, os.O_NOINHERIT)
+
+    def is_locked(descriptor: int) -> bool:
+        """Whether a node has locked the byte at offset 2^62. Closing the file releases the lock of this test."""
+        start = ctypes.create_string_buffer(struct.pack("PPIIP", 0, 0, 0, 1 << 30, 0))
+        handle = c_void_p(msvcrt.get_osfhandle(descriptor))
+        is_free = _kernel.LockFileEx(handle, _LOCKFILE_FAIL_IMMEDIATELY, 0, 1, 0, start)
+        return not is_free and ctypes.get_last_error() == _ERROR_LOCK_VIOLATION
+
     def find_on_path() -> str | None:
         """For a bare name, `shutil.which` would search the working directory first."""
         found = (shutil.which(os.path.join(directory, BINARY_NAME)) for directory in os.get_exec_path() if directory)
@@ -231,6 +250,8 @@ if sys.platform == "win32":
             self._ours.close()
 
 else:
+    import fcntl
+
     BINARY_NAME = "kvdb"
     # The terminal sends Ctrl-C only to the program's own process group.
     DETACHED: dict[str, Any] = {"process_group": 0}
@@ -261,6 +282,20 @@ else:
 
     def _open_directory(path: AnyPath) -> int:
         return os.open(path, os.O_RDONLY)
+
+    def user_data() -> str:
+        return os.path.join(os.environ.get("HOME", ""), ".local", "share")
+
+    def open_shared(path: str) -> int:
+        return os.open(path, os.O_RDONLY)
+
+    def is_locked(descriptor: int) -> bool:
+        """Whether a node has locked the file. Closing it releases the lock of this test."""
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return True
+        return False
 
     def find_on_path() -> str | None:
         return shutil.which(BINARY_NAME)

@@ -17,6 +17,7 @@ from urllib.parse import urlencode
 
 from ._deadline import MIN_DEADLINE, NO_DEADLINE, RESPONSE_GRACE, Deadline, Expired
 from ._errors import Error, MaybeWritten, Misconfigured, final, from_response, is_tls_refusal
+from ._own_node import data_directories, find_token
 from ._server import RESPONSE_TIMEOUT, UPLOAD_STEP_BYTES, Headers, Pieces, Response, Server
 
 Params = Mapping[str, str | int | Deadline | None]
@@ -152,6 +153,7 @@ class Transport:
         self.database = database
         self._base = f"/v1/databases/{database}/"
         self._headers = {"authorization": f"Bearer {token}"} if token else {}
+        self._directories = [] if token else data_directories()
         # The server stops a deletion whose client has gone only if it names itself.
         self._headers["user-agent"] = "kvdb-python"
         if len(urls) > 1:
@@ -481,6 +483,8 @@ class Transport:
                     # Less of the deadline is left now.
                     target = self._target(call)
                 headers = {**self._headers, **call.headers}
+                if token := find_token(self._directories, server.url):
+                    headers["authorization"] = f"Bearer {token}"
                 content = None if call.pieces else call.body or b""
                 response = await server.send(call.method, target, headers, content, call.response_timeout)
                 sent = True

@@ -1,0 +1,56 @@
+/**
+ * Under Node, sends plain HTTP to this machine directly. With `NODE_USE_ENV_PROXY`, the global `fetch` would give such a
+ * request and its token to the web proxy, and has no option against that.
+ */
+
+import type { Agent, IncomingMessage } from "node:http";
+
+import { builtin } from "./builtin.js";
+
+const LOOPBACK = /^http:\/\/(localhost|127(\.\d+){3}|\[::1\])(:\d+)?(\/|$)/i;
+/** A server closes idle connections after 30 s. */
+const MAX_IDLE_MS = 4000;
+const STATUSES_WITHOUT_BODY = [204, 205, 304];
+
+let agent: Agent | undefined;
+
+/** Whether {@link directFetch} reaches a URL without the global `fetch`. */
+export function isDirect(url: string): boolean {
+  return LOOPBACK.test(url) && builtin("node:http") !== undefined;
+}
+
+/** As `fetch`, for the options that this client uses. It follows no redirect of a server on this machine. */
+export function directFetch(url: string, init: RequestInit): Promise<Response> {
+  const http = builtin("node:http");
+  const stream = builtin("node:stream");
+  if (!http || !stream || !isDirect(url)) return fetch(url, init);
+  // Unlike the global agent, this one ignores the environment.
+  agent ??= new http.Agent({ keepAlive: true, timeout: MAX_IDLE_MS });
+  const { method, body } = init;
+  const signal = init.signal ?? undefined;
+  // The server stops a deletion whose client has gone only if it names itself.
+  const headers: Record<string, string> = { "user-agent": "kvdb-js", ...(init.headers as Record<string, string>) };
+  if (body instanceof Blob) headers["content-length"] = String(body.size);
+  if (body instanceof Uint8Array) headers["content-length"] = String(body.length);
+  return new Promise<IncomingMessage>((resolve, reject) => {
+    signal?.throwIfAborted();
+    const request = http.request(url, { method, headers, agent }, resolve).on("error", reject);
+    const abort = () => request.destroy(new Error("the request was aborted"));
+    signal?.addEventListener("abort", abort);
+    request.on("close", () => signal?.removeEventListener("abort", abort));
+    if (body instanceof Blob || body instanceof ReadableStream) {
+      const pieces = (body instanceof Blob ? body.stream() : body) as AsyncIterable<Uint8Array>;
+      // A server that refuses an upload does not read the rest.
+      request.on("response", (response) => response.on("end", () => request.writableEnded || abort()));
+      stream.pipeline(pieces, request, (error) => error && reject(error));
+    } else {
+      request.end(body ?? undefined);
+    }
+  }).then((response) => {
+    const status = response.statusCode ?? 0;
+    const isEmpty = method === "HEAD" || STATUSES_WITHOUT_BODY.includes(status);
+    if (isEmpty) response.resume();
+    const content = isEmpty ? null : (stream.Readable.toWeb(response) as ReadableStream<Uint8Array>);
+    return new Response(content, { status, headers: response.headers as Record<string, string> });
+  });
+}
