@@ -9,7 +9,7 @@ use kvdb_platform::fs::{create_private_dir, make_dir_private, rename, sync_direc
 use super::error::StoreOpenError;
 
 /// The newest format that this program reads and writes.
-pub const STORE_FORMAT: u32 = 7;
+pub const STORE_FORMAT: u32 = 8;
 
 const LOCK_FILE: &str = "kvdb.lock";
 const FORMAT_FILE: &str = "kvdb.format";

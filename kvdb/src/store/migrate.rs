@@ -24,6 +24,7 @@ pub(super) const MIGRATIONS: &[Migration] = &[
     additive(4),
     additive(5),
     additive(6),
+    additive(7),
 ];
 
 const fn additive(from: u32) -> Migration {

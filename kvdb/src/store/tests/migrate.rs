@@ -31,17 +31,17 @@ fn fail(_: &Inner) -> Result<(), StoreError> {
 }
 
 const GOOD: &[Migration] = &[Migration {
-    from: 6,
+    from: 7,
     what: "heads move",
     run: move_heads,
 }];
 const BAD: &[Migration] = &[Migration {
-    from: 6,
+    from: 7,
     what: "heads do not move",
     run: fail,
 }];
 const GAP: &[Migration] = &[Migration {
-    from: 7,
+    from: 8,
     what: "of another time",
     run: fail,
 }];
@@ -64,7 +64,7 @@ fn old() -> (TempDir, DatabaseId, crdt::Heads) {
         .unwrap();
     fixture.store.put_raw(Family::State, &HEADS, None).unwrap();
     let (dir, id) = fixture.close();
-    fs::write(dir.path().join("kvdb.format"), "kvdb-store 6 ready\n").unwrap();
+    fs::write(dir.path().join("kvdb.format"), "kvdb-store 7 ready\n").unwrap();
     (dir, id, heads)
 }
 
@@ -77,14 +77,14 @@ fn an_older_format_is_migrated_once_and_again_after_a_failure() {
     let (dir, id, heads) = old();
     let error = RocksStore::open_with(dir.path(), &StoreOptions::default(), BAD).unwrap_err();
     assert!(
-        matches!(error, StoreOpenError::Migration { from: 6, .. }),
+        matches!(error, StoreOpenError::Migration { from: 7, .. }),
         "{error}"
     );
-    assert_eq!(format(&dir), "kvdb-store 6 ready\n", "it is what it was");
+    assert_eq!(format(&dir), "kvdb-store 7 ready\n", "it is what it was");
     let store = RocksStore::open_with(dir.path(), &StoreOptions::default(), GOOD).unwrap();
     assert_eq!(store.view(&id).unwrap().state().unwrap().heads, heads);
     assert!(store.verify(&id).unwrap().is_sound());
-    assert_eq!(format(&dir), "kvdb-store 7 ready\n");
+    assert_eq!(format(&dir), "kvdb-store 8 ready\n");
     drop(store);
     // Migrated already: a step that would fail is not taken.
     assert!(RocksStore::open_with(dir.path(), &StoreOptions::default(), BAD).is_ok());
@@ -128,7 +128,7 @@ fn an_older_format_without_a_way_to_this_one_is_refused_untouched() {
                 error,
                 StoreOpenError::OlderFormat {
                     found: 0,
-                    known: 7,
+                    known: 8,
                     ..
                 }
             ),

@@ -61,21 +61,21 @@ fn a_store_has_one_opener() {
 fn r14_a_newer_format_is_refused_untouched() {
     let dir = TempDir::new().unwrap();
     drop(open(dir.path()));
-    fs::write(dir.path().join("kvdb.format"), "kvdb-store 8 whatever\n").unwrap();
+    fs::write(dir.path().join("kvdb.format"), "kvdb-store 9 whatever\n").unwrap();
     let before = files(dir.path());
     let error = refused(dir.path());
     assert!(
         matches!(
             error,
             StoreOpenError::NewerFormat {
-                found: 8,
-                known: 7,
+                found: 9,
+                known: 8,
                 ..
             }
         ),
         "{error}"
     );
-    assert!(error.to_string().contains("format 8"), "{error}");
+    assert!(error.to_string().contains("format 9"), "{error}");
     assert_eq!(files(dir.path()), before);
 }
 
@@ -117,11 +117,11 @@ fn a_creation_cut_short_is_finished() {
     fs::write(path.join("kvdb.format.new"), "kv").unwrap();
     let id = open(&path).id();
     // As if the crash had come just before the last step.
-    fs::write(path.join("kvdb.format"), "kvdb-store 7 creating\n").unwrap();
+    fs::write(path.join("kvdb.format"), "kvdb-store 8 creating\n").unwrap();
     assert_eq!(open(&path).id(), id);
     assert_eq!(
         fs::read_to_string(path.join("kvdb.format")).unwrap(),
-        "kvdb-store 7 ready\n"
+        "kvdb-store 8 ready\n"
     );
 }
 
