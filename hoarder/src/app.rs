@@ -122,8 +122,9 @@ impl Kvdb {
         Ok(database)
     }
 
-    /// Shares a database of a standalone peer, and returns a ticket with which any node can [subscribe](Self::subscribe) for a day,
-    /// to read and write. The ticket is a secret. [`Groups::share`] has more options.
+    /// Shares a database of a standalone peer, and returns a ticket with which one node can [subscribe](Self::subscribe) within a day,
+    /// to read and write. The ticket is a secret. The node that first shares a database owns its group, and only it issues tickets.
+    /// [`Groups::share`] has more options.
     ///
     /// # Errors
     /// See [`GroupError`].
@@ -140,7 +141,7 @@ impl Kvdb {
     /// up. That wait has no timeout; if the future is dropped during it, the download continues.
     ///
     /// # Errors
-    /// See [`GroupError`].
+    /// See [`GroupError`]. A ticket for the database `default` needs [`Groups::subscribe`] with `merge`.
     pub async fn subscribe(&self, ticket_or_name: &str) -> Result<Database, Error> {
         let groups = self.groups()?;
         let Subscribed { name, is_offline } =

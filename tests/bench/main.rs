@@ -36,12 +36,16 @@ mod writers;
 )]
 mod helpers {
     pub(crate) mod hostile;
+    #[cfg(test)]
+    pub(crate) mod ownerless;
     #[path = "crash/slow_disk.rs"]
     pub(crate) mod slow_disk;
 }
 
 use std::process::ExitCode;
 
+#[cfg(test)]
+use helpers::ownerless;
 use report::Report;
 use rows::{ROWS, Scale};
 

@@ -6,6 +6,7 @@ mod last_copy;
 mod removals;
 mod revocation;
 mod tickets;
+mod uses;
 
 use std::fs;
 use std::process::Stdio;
@@ -14,6 +15,8 @@ use harness::{Node, Process, Signal, output, program, redis, wait_for};
 use hoarder::group::{GroupError, Right, SubscriptionState};
 use hoarder::{ErrorKind, Kvdb};
 use serde_json::Value;
+
+use crate::ownerless;
 
 const NOTES: &str = "/v1/databases/notes";
 
@@ -74,7 +77,7 @@ fn subscribe(node: &Node, ticket_or_name: &str) {
 
 /// The first node shares `notes` with the others, and all of them sync with each other.
 fn form(nodes: &[&Node]) {
-    let ticket = ok(nodes[0], "share notes");
+    let ticket = ok(nodes[0], &format!("share notes --uses {}", nodes.len() - 1));
     for node in &nodes[1..] {
         subscribe(node, &ticket);
     }
@@ -161,9 +164,10 @@ fn discard_history(node: &Node) {
 
 #[test]
 #[expect(clippy::many_single_char_names, reason = "the peers' names")]
-fn five_peers_go_through_every_step_while_one_is_away() {
+fn five_peers_go_through_every_step_of_a_group_without_an_owner() {
     let [mut a, mut b, mut c, mut d, mut e] = peers(["a", "b", "c", "d", "e"]);
-    let ticket = ok(&a, "share notes");
+    ownerless::found(&mut a, "notes");
+    let ticket = ok(&a, "share notes --uses 2");
     ok(&a, "put /1 x");
     subscribe(&b, &ticket);
     assert_eq!(keys(&b), "1");
@@ -316,7 +320,7 @@ fn ticket_is_in_no_log_and_no_error() {
         start(node.set("KVDB_LOG", "debug"));
     }
     let ticket = ok(&a, "share notes");
-    assert!(ticket.starts_with("kvdbticket1_") && !ticket.contains(char::is_whitespace));
+    assert!(ticket.starts_with("kvdbticket2_") && !ticket.contains(char::is_whitespace));
     let (head, tail) = ticket.split_at(80);
     let mut errors = vec![fails(
         &a,
@@ -372,7 +376,8 @@ fn every_write_of_a_reader_is_forbidden() {
     start(&mut a);
     start(&mut b);
     ok(&a, "put /k x --db default");
-    subscribe(&b, &ok(&a, "share default --read-only"));
+    let ticket = ok(&a, "share default --read-only");
+    subscribe(&b, &format!("{ticket} --merge"));
     for (method, route, body) in [
         ("PUT", "keys/k", "y"),
         ("DELETE", "keys/k", ""),
@@ -483,7 +488,7 @@ fn nothing_is_kept_for_a_removed_subscriber() {
     form(&[&a, &b, &c]);
     c.kill();
     wait_seen(&a, &c, |it| it["link"] == "offline");
-    expired_value_goes_after([&a, &b], || drop(ok(&b, "subscribers notes --remove c")));
+    expired_value_goes_after([&a, &b], || drop(ok(&a, "subscribers notes --remove c")));
 }
 
 #[test]
@@ -564,6 +569,10 @@ fn two_peers_never_both_leave_unforced() {
     for has_tickets in [true, false] {
         let [mut a, mut b] = with_key(["a", "b"]);
         start(&mut a);
+        if has_tickets {
+            // An owner never leaves unforced.
+            ownerless::found(&mut a, "notes");
+        }
         start(&mut b);
         ok(&a, "db create notes");
         let ticket = has_tickets.then(|| ok(&a, "share notes"));

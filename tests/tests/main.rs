@@ -32,6 +32,7 @@ mod lost_files;
 mod moves;
 mod networks;
 mod node;
+mod ownerless;
 mod purge;
 mod released;
 mod repair;

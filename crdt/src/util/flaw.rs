@@ -35,6 +35,8 @@ mutations! {
     PurgerUnchecked "group-purger-unchecked" "An owned group accepts any writer's purge."
     OwnerLeaves "group-owner-leaves" "The owner of a group unsubscribes unforced."
     ReaderLeavesAlone "group-reader-leaves-alone" "A reader unsubscribes on the last acknowledgement of an absent writer."
+    UsedTicketAdmits "group-used-ticket-admits" "A ticket admits further nodes after its last use."
+    BearerRefused "group-bearer-refused" "A ticket whose last use is taken also refuses the nodes that have used it."
 }
 
 #[cfg(not(feature = "mutations"))]

@@ -11,7 +11,7 @@ use crate::api::{self, Subscription};
 use crate::{Client, ClientError, Database, Document, encode};
 
 impl Client {
-    /// Issues a ticket, with which any number of nodes can subscribe to a database.
+    /// Issues a ticket, with which one node, or `uses` nodes, can subscribe to a database. The server owns the group that this founds.
     pub fn share(&self, request: &api::ShareRequest) -> Result<api::Shared, ClientError> {
         self.call_with(Method::POST, "/v1/tickets", request)
     }
@@ -37,7 +37,7 @@ impl Database {
         self.client().get_json(&self.url("/tickets"))
     }
 
-    /// Revokes any writer's ticket by its text, or one of the server's by its id. The nodes that it has admitted stay.
+    /// Revokes a ticket by its text or its id. The nodes that it has admitted stay.
     pub fn revoke_ticket(&self, ticket_or_id: &str) -> Result<Document<Subscription>, ClientError> {
         let request = api::RevokeTicketRequest {
             ticket_or_id: ticket_or_id.to_owned(),

@@ -257,7 +257,7 @@ pub(super) fn outside_groups(directory: &Path, old: PeerId) -> Option<(String, S
             names.join(", ")
         ),
         format!(
-            "run `kvdb share {name}` on the group's owner or a writer, and `kvdb subscribe TICKET --merge` here{each}"
+            "run `kvdb share {name}` on the group's owner, and `kvdb subscribe TICKET --merge` here{each}"
         ),
     ))
 }

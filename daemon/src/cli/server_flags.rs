@@ -13,7 +13,7 @@ use super::own_node::{DEFAULT_SERVER, default_server, own_node, users_nodes};
 use super::shell::flag;
 use crate::limits::WORK_TIMEOUT;
 
-const DEFAULT_DATABASE: &str = "default";
+pub(super) const DEFAULT_DATABASE: &str = "default";
 /// How long a request is repeated while a node refuses it as `not_ready`, as a member does just after a pause.
 const NOT_READY_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -204,6 +204,7 @@ impl From<WriteError> for Problem {
             WriteError::DiskFull { .. } => Self::new(Code::DiskFull, detail),
             WriteError::ReadOnly | WriteError::NotGranted { .. } => super::edge::refused(detail),
             WriteError::NotWriter { .. } => super::groups::not_writer(detail),
+            WriteError::NotOwner { .. } => super::groups::not_owner(detail),
             WriteError::TimeUnknown => Self::new(Code::NotReady, detail),
             WriteError::Repairing => Self::new(Code::Repairing, detail),
             WriteError::Dropped => Self::new(Code::Dropped, detail),

@@ -11,7 +11,7 @@ use hoarder::group::{
 use hoarder::internal::{Subscribed, TicketReach};
 use kvdb::internal::find_lookup_failure;
 pub(crate) use kvdb::internal::sharing::Recipients;
-use kvdb::{DatabaseName, DialFailure, PeerId};
+use kvdb::{DatabaseName, DialFailure, Multiaddr, PeerId};
 use kvdb_client::api;
 use serde::Serialize;
 
@@ -41,6 +41,11 @@ pub(super) fn not_writer(detail: String) -> Problem {
     )
 }
 
+/// The refusal of a change that only the group's owner may make.
+pub(super) fn not_owner(detail: String) -> Problem {
+    titled(Code::Forbidden, "This node does not own the group", detail)
+}
+
 fn titled(code: Code, title: &str, detail: String) -> Problem {
     let mut problem = Problem::new(code, detail);
     problem.title = title.into();
@@ -55,18 +60,17 @@ impl From<GroupError> for Problem {
             GroupError::NotFound(_) => Self::new(Code::DatabaseNotFound, detail),
             GroupError::NoSubscriber(_) => no_subscriber(detail),
             GroupError::NotWriter(_) | GroupError::Removed(_) => not_writer(detail),
-            GroupError::NotOwner { .. } => {
-                titled(Code::Forbidden, "This node does not own the group", detail)
-            }
+            GroupError::NotOwner { .. } => not_owner(detail),
             GroupError::ExtraWrites { .. } | GroupError::UnrelatedGroup(_) => {
                 titled(Code::WouldLose, "The new group lacks some writes", detail)
             }
             GroupError::OwnerLeaves(_) => {
                 titled(Code::WouldLose, "The group would lose its owner", detail)
             }
-            GroupError::HasData(_) | GroupError::ReaderHasData(_) | GroupError::OtherGroup(_) => {
-                Self::new(Code::DatabaseExists, detail)
-            }
+            GroupError::HasData(_)
+            | GroupError::ReaderHasData(_)
+            | GroupError::OtherGroup(_)
+            | GroupError::TakesDefault => Self::new(Code::DatabaseExists, detail),
             GroupError::Unsent { .. } | GroupError::Unannounced(_) => {
                 titled(Code::WouldLose, "Unsubscribing would lose writes", detail)
             }
@@ -113,9 +117,11 @@ fn reason(error: &GroupError) -> Option<&'static str> {
         GroupError::Refused(TicketRefusal::Unknown) => "unknown_ticket",
         GroupError::Refused(TicketRefusal::Expired) => "expired_ticket",
         GroupError::Refused(TicketRefusal::Revoked) => "revoked_ticket",
+        GroupError::Refused(TicketRefusal::Used) => "used_ticket",
         GroupError::Refused(TicketRefusal::Full) => "group_full",
         GroupError::OtherBearer(_) => "other_bearer",
         GroupError::HasData(_) | GroupError::ReaderHasData(_) => "has_data",
+        GroupError::TakesDefault => "default_database",
         GroupError::OtherGroup(_) => "other_group",
         GroupError::ExtraWrites { .. } => "extra_writes",
         GroupError::UnrelatedGroup(_) => "unrelated_group",
@@ -163,6 +169,29 @@ async fn change<T: Send + 'static, F: Future<Output = Result<T, GroupProblem>> +
     task.await.map_err(|error| failed(error).maybe_written())?
 }
 
+/// The node that a ticket admits at once.
+struct Bearer {
+    peer: PeerId,
+    address: Option<Multiaddr>,
+}
+
+impl Bearer {
+    /// Reads a peer id, or an address that ends with one.
+    fn parse(text: &str) -> Result<Self, Problem> {
+        let invalid = || {
+            Problem::bad_request(
+                "invalid peer id; give the whole one that `kvdb status` shows on that node, or that node's address with it, as in /ip4/203.0.113.7/tcp/7071/p2p/PEER_ID",
+            )
+        };
+        let (address, id) = match text.rsplit_once("/p2p/") {
+            Some((address, id)) => (Some(address.parse().map_err(|_| invalid())?), id),
+            None => (None, text),
+        };
+        let peer = id.parse().map_err(|_| invalid())?;
+        Ok(Self { peer, address })
+    }
+}
+
 /// Needs a token without limits, because a subscriber outlasts the token.
 pub(crate) async fn share(
     caller: &Caller,
@@ -175,13 +204,12 @@ pub(crate) async fn share(
     options.read_only = request.read_only;
     options.leave_peers = request.leave_peers;
     options.new_group = request.new_group;
-    options.owned = request.owned;
-    let peer = request.peer_id.as_deref().map(str::parse).transpose();
-    options.peer = peer.map_err(|_| {
-        Problem::bad_request(
-            "invalid peer id; give the whole one that `kvdb status` shows on that node",
-        )
-    })?;
+    options.uses = request.uses.unwrap_or(options.uses);
+    if let Some(text) = &request.peer_id {
+        let bearer = Bearer::parse(text)?;
+        options.peer = Some(bearer.peer);
+        options.peer_address = bearer.address;
+    }
     if options.peer.is_some() && request.ttl_ms.is_some() {
         return Err(Problem::bad_request(
             "a ticket for one node admits it at once, and does not expire; omit the TTL",
@@ -211,6 +239,7 @@ pub(crate) async fn tickets(caller: &Caller, name: &DatabaseName) -> Result<api:
         entry.expires_ms = ticket.expires_ms;
         entry.id = ticket.id.to_string();
         entry.right = right(ticket.right).into();
+        entry.uses_left = ticket.uses_left;
         document.tickets.push(entry);
     }
     Ok(document)

@@ -109,7 +109,8 @@ impl From<DeleteError> for Problem {
             DeleteError::Write(
                 error @ (kvdb::WriteError::ReadOnly
                 | kvdb::WriteError::NotGranted { .. }
-                | kvdb::WriteError::NotWriter { .. }),
+                | kvdb::WriteError::NotWriter { .. }
+                | kvdb::WriteError::NotOwner { .. }),
             ) => return error.into(),
             DeleteError::Write(error) => Self::from(error).code,
             _ => Code::Internal,

@@ -232,7 +232,7 @@ classify! {
         _ => Invalid,
     }
     DeleteError {
-        DeleteError::Write(WriteError::ReadOnly | WriteError::NotGranted { .. } | WriteError::NotWriter { .. }) => Invalid,
+        DeleteError::Write(WriteError::ReadOnly | WriteError::NotGranted { .. } | WriteError::NotWriter { .. } | WriteError::NotOwner { .. }) => Invalid,
         _ => MaybeWritten,
     }
 }

@@ -12,7 +12,7 @@ use super::GroupId;
 /// How long a new group expects nodes of the old one. The trash keeps values as long.
 const MOVING_TIME_MS: u64 = 30 * 24 * 3_600_000;
 
-/// The terms of a group. The default is a group of equal writers, the only kind that release 0.7.0 knows.
+/// The terms of a group. The default is a group of equal writers, which only release 0.8.0 and earlier found.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Charter {
     /// The only node that admits, restricts, removes and purges. Without an owner, every writer does.

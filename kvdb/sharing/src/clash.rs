@@ -2,7 +2,25 @@
 
 use crdt::DatabaseName;
 
-use super::{GroupError, Right, SubscriptionView};
+use super::{Group, GroupError, Right, SubscriptionView, Ticket};
+
+/// The database of the commands and clients that name none.
+const DEFAULT_DATABASE: &str = "default";
+
+impl Ticket {
+    /// Checks the user's consent before a ticket shares `default`. That database need not exist or have values, because its later writes
+    /// would go to the group too. `group` is the node's state for the ticket's database, and `merge` the user's `--merge` option.
+    ///
+    /// # Errors
+    /// The ticket is for `default`, the node does not share that yet, and `merge` is not set.
+    pub fn check_default(&self, group: Option<&Group>, merge: bool) -> Result<(), GroupError> {
+        let is_shared = group.is_some_and(Group::is_subscribed);
+        if self.database.as_str() == DEFAULT_DATABASE && !is_shared && !merge {
+            return Err(GroupError::TakesDefault);
+        }
+        Ok(())
+    }
+}
 
 /// A local database that has the name of a group's database, but does not belong to the group yet.
 #[derive(Debug, Clone, Copy)]

@@ -1,4 +1,4 @@
-//! The messages of `/kvdb/group/1` and `/kvdb/group/2`, one request and one response per stream, and the stored form of a group.
+//! The messages of `/kvdb/group/1` to `/kvdb/group/3`, one request and one response per stream, and the stored form of a group.
 //!
 //! ```text
 //! request  = [0, group, digest] | [1, group, roster] | [2, group, ticket id, proof] | [3, group, issuer, voucher] | [4, group, abridged]
@@ -8,9 +8,10 @@
 //! ticket   = "kvdbticket1_" + base64url(secret, group, database, generation, read-only, issuer, [address, …], signed?, 4 bytes of SHA-256)
 //!          | "kvdbticket2_" + base64url(charter, the same items)
 //! charter  = owner or empty, time of the succession + 1 or 0
-//! record   = 3, group, database, generation, phase, version vector, [ticket id, verifier, right, expiry, …], roster, review, extension, disputes,
-//!            charter, [version vector at the arrival?], [inherited relay, …], used ticket id?
+//! record   = 4, group, database, generation, phase, version vector, [ticket id, verifier, right, expiry, …], roster, review, extension, disputes,
+//!            charter, [version vector at the arrival?], [inherited relay, …], uses, [[peer, given address], …], used ticket id?
 //!
+//! uses        = [[ticket id, limit, [bearer, …]], …]
 //! abridged    = digest, [part id, …], roster, extension
 //! review      = term + 1 or 0, [change id, …], cutoffs, [version vector?], [[peer, version vector], …]
 //! extension   = [[change id, term, [lifted change id, …], signature], …], [[peer, declaration, signature], …], [revocation, …]
@@ -22,17 +23,20 @@
 //! cutoffs     = [[writer id, seq], …]
 //! ```
 //!
-//! Requests from 3 on and responses from 6 on need version 2 of the protocol. A part id is the first 4 bytes of the digest of a roster
-//! with only one node's changes, bases, presence, declaration and revocations. A position counts the roster's presences from 0.
+//! Requests from 3 on and responses from 6 on need version 2 of the protocol. Version 3 adds only the refusal of a used ticket, so
+//! only a bearer asks for it. A part id is the first 4 bytes of the digest of a roster with only one node's changes, bases, presence,
+//! declaration and revocations. A position counts the roster's presences from 0.
 //!
 //! In version 2 of the protocol, a roster's extension follows its message, unless it is empty. A record of version 1 ends with its roster,
-//! and one of version 2 has no charter, arrival or relays. A ticket has a charter only if that is not the default. Revocations and disputes that are missing at the end are empty.
+//! one of version 2 has no charter, arrival or relays, and one of version 3 no uses or given addresses. A ticket without an entry in
+//! `uses` admits any number of nodes. A ticket has a charter only if that is not the default. Revocations and disputes that are
+//! missing at the end are empty.
 //!
 //! A signature covers `"kvdb/group-KIND/1"`, for `change`, `presence`, `declaration`, `revocation`, `voucher`, `admission`, or `basis` and
 //! the change's signature; then the group; and then the items before it, without a map's key. A change's id is the first 16 bytes of its
 //! signature. A digest is the first 16 bytes of a SHA-256, and that of a roster includes its extension.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -47,6 +51,7 @@ use super::record::{Phase, Record};
 use super::revocation::{MAX_REVOCATIONS, Revocation, Revocations, Revoked};
 use super::roster::{Basis, Change, Digest, RosterExtension, SignedPresence};
 use super::ticket::TicketExtension;
+use super::uses::Uses;
 use super::voucher::{MAX_NAMED_WRITERS, OfflineAdmission, Voucher};
 use super::{
     Charter, GroupId, MAX_CHANGES, MAX_CUTOFFS, Presence, Right, Roster, SubscriptionState, Ticket,
@@ -55,33 +60,50 @@ use super::{
 use kvdb_proto::internal::admission::{
     InvitationId, InvitationProof, InvitationSecret, MemberName,
 };
-use kvdb_proto::internal::admission::{MAX_ADDRESS_BYTES, MAX_ADDRESSES, MAX_INVITATIONS};
+use kvdb_proto::internal::admission::{
+    MAX_ADDRESS_BYTES, MAX_ADDRESSES, MAX_INVITATIONS, MAX_USES,
+};
 use kvdb_proto::internal::codec::{
     Addresses, Boxed, Capped, Decoded, Field, FlatVector, List, Map, Messages, Omitted, OneOf,
     Reader, Set, Tail, encodings, messages, open, records,
 };
 
 /// A version of the protocol.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum GroupProtocol {
     /// The version that release 0.6.0 speaks.
     V1,
     /// Rosters have an extension.
     #[default]
     V2,
+    /// A refusal can say that the ticket was used.
+    V3,
 }
 
 impl GroupProtocol {
+    /// All versions, newest first.
+    pub const ALL: [Self; 3] = [Self::V3, Self::V2, Self::V1];
+
     /// The name that streams negotiate.
     pub fn name(self) -> &'static str {
         match self {
             Self::V1 => "/kvdb/group/1",
             Self::V2 => "/kvdb/group/2",
+            Self::V3 => "/kvdb/group/3",
+        }
+    }
+
+    /// The closest refusal that a bearer of this version can decode.
+    pub(crate) fn express(self, refusal: TicketRefusal) -> TicketRefusal {
+        match refusal {
+            TicketRefusal::Revoked if self < Self::V2 => TicketRefusal::Unknown,
+            TicketRefusal::Used if self < Self::V3 => TicketRefusal::Unknown,
+            refusal => refusal,
         }
     }
 }
 
-pub(crate) const RECORD_VERSION: u8 = 3;
+pub(crate) const RECORD_VERSION: u8 = 4;
 
 /// A request about one group.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -130,6 +152,9 @@ const ADDRESSES: Addresses = Addresses(MAX_ADDRESSES, MAX_ADDRESS_BYTES);
 const AT_MOST_ONE: List<Standard> = List("version vectors", 1, Standard);
 const CHANGE_IDS: Set<&str> = Set("changes", MAX_CHANGES, "a change");
 const CUTOFFS: Map<&str, &str> = Map("cutoffs", MAX_CUTOFFS, "a replica", "a seq");
+const USES: Map<Standard, Standard> = Map("tickets", MAX_INVITATIONS, Standard, Standard);
+const GIVEN_ADDRESSES: Map<Standard, Addresses> =
+    Map("addresses", MAX_CHANGES, Standard, ADDRESSES);
 const RIGHT: OneOf<Right> = OneOf("a right", &[Right::Write, Right::Read, Right::Removed]);
 const GRANTED: OneOf<Right> = OneOf("a right", &[Right::Write, Right::Read]);
 const PHASES: [Phase; 3] = [Phase::Subscribed, Phase::Leaving, Phase::Left];
@@ -138,11 +163,12 @@ const STATES: [SubscriptionState; 3] = [
     SubscriptionState::Paused,
     SubscriptionState::Left,
 ];
-const REFUSALS: [TicketRefusal; 4] = [
+const REFUSALS: [TicketRefusal; 5] = [
     TicketRefusal::Unknown,
     TicketRefusal::Expired,
     TicketRefusal::Full,
     TicketRefusal::Revoked,
+    TicketRefusal::Used,
 ];
 
 messages! { Request:
@@ -221,7 +247,7 @@ records! {
     Revocations [all: OrEmpty(Set("revocations", MAX_REVOCATIONS, Standard))];
     Dispute [peer, right: RIGHT, by, changes: "a count"];
     Disputes [all: OrEmpty(List("disputes", MAX_DISPUTES, Standard))];
-    IssuedTicket [id, right: GRANTED, expires_ms: "an expiry"];
+    IssuedTicket [id, right: GRANTED, expires_ms: "an expiry", uses_left: Omitted];
     Voucher [
         ticket, issued_ms: Capped("a time"), restrictions: "a count", digest: "a digest",
         writers: Map("writers", MAX_NAMED_WRITERS, Standard, ADDRESSES), signature: "a signature"
@@ -229,10 +255,12 @@ records! {
     OfflineAdmission [peer, roster: Extended, target, signature: "a signature"];
     CopyReview [term: Capped("a term"), heard: CHANGE_IDS, cutoffs: CUTOFFS, heard_at, at_removal: Map("writers", MAX_CHANGES, Standard, Standard)];
     Ticket [secret, group: "a group", database: "a name", generation: "a generation", read_only: "a right", issuer, addresses: ADDRESSES, extension: Tail(Variant), charter: Omitted];
-    StoredTicket [id, verifier: "a verifier", right: RIGHT, expires_ms: "an expiry"];
+    StoredTicket [id, verifier: "a verifier", right: RIGHT, expires_ms: "an expiry", uses: Omitted];
+    Uses [limit: "a count", bearers: Set("bearers", MAX_USES as usize, Standard)];
     Record [
-        version: OneOf("a version", &[0, 1, 2, RECORD_VERSION]), id: "a group", name: "a name", generation: "a generation",
-        phase: OneOf("a phase", &PHASES), target, tickets: List("tickets", MAX_INVITATIONS, Standard), roster, review: Omitted, disputes: Omitted, arrival: Omitted, inherited_relays: Omitted, used_ticket: Omitted
+        version: OneOf("a version", &[0, 1, 2, 3, RECORD_VERSION]), id: "a group", name: "a name", generation: "a generation",
+        phase: OneOf("a phase", &PHASES), target, tickets: List("tickets", MAX_INVITATIONS, Standard), roster, review: Omitted, disputes: Omitted, arrival: Omitted, inherited_relays: Omitted,
+        given_addresses: Omitted, used_ticket: Omitted
     ];
 }
 
@@ -264,6 +292,8 @@ fn decode_extended<M: Messages>(
 
 impl Record {
     pub(crate) fn encode(&self) -> Bytes {
+        let counted = |ticket: &StoredTicket| Some((ticket.id, ticket.uses.clone()?));
+        let uses: BTreeMap<_, _> = self.tickets.iter().filter_map(counted).collect();
         let parts = [
             Standard.encode(self),
             Standard.encode(&self.review),
@@ -272,6 +302,8 @@ impl Record {
             Standard.encode(&self.roster.charter),
             Standard.encode(&self.arrival.as_deref().cloned()),
             ADDRESSES.encode(&self.inherited_relays),
+            USES.encode(&uses),
+            GIVEN_ADDRESSES.encode(&self.given_addresses),
             Tail(Standard).encode(&self.used_ticket),
         ];
         parts.concat().into()
@@ -287,11 +319,18 @@ impl Record {
         };
         record.roster.extension = OrEmpty(Standard).read(&mut input)?;
         record.disputes = Standard.read(&mut input)?;
-        if version == RECORD_VERSION {
+        if version >= 3 {
             record.roster.charter = Standard.read(&mut input)?;
             let arrival: Option<VersionVector> = Standard.read(&mut input)?;
             record.arrival = arrival.map(Arc::new);
             record.inherited_relays = ADDRESSES.read(&mut input)?;
+        }
+        if version >= 4 {
+            let uses: BTreeMap<InvitationId, Uses> = USES.read(&mut input)?;
+            for ticket in &mut record.tickets {
+                ticket.uses = uses.get(&ticket.id).cloned();
+            }
+            record.given_addresses = GIVEN_ADDRESSES.read(&mut input)?;
         }
         record.used_ticket = Tail(Standard).read(&mut input)?;
         input.finish()?;

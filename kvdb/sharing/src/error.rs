@@ -7,7 +7,7 @@ use thiserror::Error;
 use super::moving::way_out;
 use super::revocation::MAX_REVOCATIONS;
 use super::{MAX_CHANGES, MAX_SUBSCRIBERS};
-use kvdb_proto::internal::admission::MAX_INVITATIONS;
+use kvdb_proto::internal::admission::{MAX_INVITATIONS, MAX_USES, MemberName};
 
 /// Why a writer did not admit a ticket's bearer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
@@ -29,6 +29,11 @@ pub enum TicketRefusal {
     /// A writer has revoked the ticket.
     #[error("the ticket was revoked; get a new one with `kvdb share`")]
     Revoked,
+    /// Other nodes have taken all of the ticket's uses.
+    #[error(
+        "the ticket was already used by another node; get a new one with `kvdb share` on its issuer, which admits several nodes with `--uses`. If you did not expect that, check `kvdb subscribers NAME` there, and remove any node that you do not know"
+    )]
+    Used,
 }
 
 /// A failed operation on a subscription. Nothing has changed, except possibly after [`Self::Failed`] or [`Self::Unreachable`].
@@ -210,26 +215,51 @@ pub enum GroupError {
         "a move to another group needs that group's ticket, not the database's name; this node is still in its present group"
     )]
     MoveWithoutTicket,
-    /// Only the owner changes an owned group.
+    /// Only the owner changes a group.
     #[error(
-        "only the owner {owner} can change the group of {name}; run the command there. If the owner is lost or stolen, {way}", way = way_out(.name)
+        "only the owner, {who}, can change the group of {name}; run the command there. If the owner is lost or stolen, {way}",
+        who = named(.owner, .owner_name.as_ref()),
+        way = way_out(.name)
     )]
     NotOwner {
         /// The database.
         name: DatabaseName,
         /// The owner.
         owner: PeerId,
+        /// The name that the owner has chosen.
+        owner_name: Option<MemberName>,
     },
-    /// A group gets its owner only when it is founded.
-    #[error(
-        "{0} already has a group without an owner; share it without `--owned`. To found an owned group instead, add `--new-group`, and move the others with `kvdb subscribe TICKET --leave-group`"
-    )]
-    AlreadyFounded(DatabaseName),
     /// The group would be left without its owner.
     #[error(
-        "this node owns the group of {0}, and no other node can admit, remove or purge; to hand over, run `kvdb share {0} --new-group --owned` on the next owner, and move the others with `kvdb subscribe TICKET --leave-group`. To leave anyway, add `--force`"
+        "this node owns the group of {0}, and no other node can admit, remove or purge; to hand over, run `kvdb share {0} --new-group` on the next owner, and move the others with `kvdb subscribe TICKET --leave-group`. To leave anyway, add `--force`"
     )]
     OwnerLeaves(DatabaseName),
+    /// The number of uses is out of range.
+    #[error("a ticket must admit 1 to {MAX_USES} nodes")]
+    InvalidUses,
+    /// The options of a ticket for one peer id contradict each other.
+    #[error(
+        "a ticket for one peer id admits only that node, and only such a ticket takes an address; omit `--uses`, or `--peer`"
+    )]
+    PeerOptions,
+    /// The address of the node to admit cannot be dialled.
+    #[error(
+        "this address cannot be dialled; give one like /ip4/203.0.113.7/tcp/7071/p2p/PEER_ID, or /dns/HOST/tcp/7071/p2p/PEER_ID"
+    )]
+    InvalidAddress,
+    /// The ticket would share the database that commands and clients use unless they name another.
+    #[error(
+        "the ticket is for the database `default`, so its group would get every write that names no other database. Ask the issuer to share under another name, or accept that with `--merge`; with a read-only ticket, this node's `default` must be empty"
+    )]
+    TakesDefault,
+}
+
+/// A node's name, if it has one, and its whole id.
+fn named(peer: &PeerId, name: Option<&MemberName>) -> String {
+    match name {
+        Some(name) => format!("{} ({peer})", name.as_str()),
+        None => peer.to_string(),
+    }
 }
 
 impl GroupError {

@@ -3,19 +3,32 @@
 use std::time::Duration;
 
 use crdt::VersionVector;
+use kvdb_proto::discovery::address::is_dialable;
 use kvdb_proto::identity::peer_of;
 use kvdb_proto::{Multiaddr, PeerId};
 
 use super::record::Record;
 use super::revocation::{MAX_REVOCATIONS, Revoked, is_revoked, valid_from};
 use super::ticket::TicketExtension;
+use super::uses::Uses;
 use super::voucher::{OfflineAdmission, Voucher};
 use super::{
     Group, GroupError, GroupProtocol, Host, LocalCopy, MAX_CHANGES, MAX_SUBSCRIBERS, Response,
     Right, Ticket, TicketRefusal, bounded, union,
 };
 use kvdb_proto::internal::admission::{InvitationId, InvitationProof, InvitationSecret};
-use kvdb_proto::internal::admission::{MAX_INVITATIONS, MAX_TTL};
+use kvdb_proto::internal::admission::{MAX_INVITATIONS, MAX_TTL, MAX_USES};
+
+/// What a new ticket grants.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TicketTerms {
+    /// The right of its bearers.
+    pub right: Right,
+    /// How long it admits nodes.
+    pub ttl: Duration,
+    /// How many nodes it admits.
+    pub uses: u32,
+}
 
 /// A ticket without its secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,6 +40,8 @@ pub struct IssuedTicket {
     pub right: Right,
     /// When it expires, in Unix ms.
     pub expires_ms: u64,
+    /// How many further nodes it admits; `None` for a ticket of release 0.8.0 or earlier, which admits any number.
+    pub uses_left: Option<u32>,
 }
 
 /// The issuer's record of a ticket. It is enough to check a proof of the secret, but not to produce a proof.
@@ -36,14 +51,17 @@ pub(crate) struct StoredTicket {
     pub(crate) verifier: [u8; 32],
     pub(crate) right: Right,
     pub(crate) expires_ms: u64,
+    /// `None` for a ticket of release 0.8.0 or earlier.
+    pub(crate) uses: Option<Uses>,
 }
 
 impl StoredTicket {
-    fn public(&self) -> IssuedTicket {
+    pub(crate) fn public(&self) -> IssuedTicket {
         IssuedTicket {
             id: self.id,
             right: self.right,
             expires_ms: self.expires_ms,
+            uses_left: self.uses.as_ref().map(Uses::left),
         }
     }
 }
@@ -54,12 +72,11 @@ pub struct TicketIssuer<'a>(pub(crate) &'a mut Group);
 
 #[expect(clippy::missing_errors_doc, reason = "`GroupError` gives the causes")]
 impl TicketIssuer<'_> {
-    /// Issues a ticket for any number of nodes. The roster does not change.
+    /// Issues a ticket that only this node redeems. The roster does not change.
     pub fn issue(
         self,
         secret: InvitationSecret,
-        right: Right,
-        ttl: Duration,
+        TicketTerms { right, ttl, uses }: TicketTerms,
         addresses: &[Multiaddr],
         host: &Host<'_>,
     ) -> Result<Ticket, GroupError> {
@@ -69,12 +86,7 @@ impl TicketIssuer<'_> {
             return Err(GroupError::RevocationLimit);
         }
         let addresses = self.0.dialable(addresses, host);
-        let Record {
-            id,
-            roster,
-            tickets,
-            ..
-        } = &mut self.0.record;
+        let tickets = &mut self.0.record.tickets;
         tickets.retain(|it| host.now_ms < it.expires_ms);
         if addresses.is_empty() {
             return Err(GroupError::NoAddress);
@@ -82,25 +94,30 @@ impl TicketIssuer<'_> {
         if !(Duration::from_secs(1)..=MAX_TTL).contains(&ttl) || tickets.len() >= MAX_INVITATIONS {
             return Err(GroupError::TicketLimit);
         }
-        let stored = StoredTicket {
+        if !(1..=MAX_USES).contains(&uses) {
+            return Err(GroupError::InvalidUses);
+        }
+        tickets.push(StoredTicket {
             id: secret.id(),
             verifier: secret.stored_key(),
             right,
             expires_ms: host.now_ms + u64::try_from(ttl.as_millis()).unwrap_or_default(),
-        };
-        let voucher = Voucher::sign(id, &self.0.me, stored.public(), roster, host);
-        tickets.push(stored);
+            uses: Some(Uses::new(uses)),
+        });
         Ok(Ticket {
             addresses,
-            ..self.ticket(secret, right, voucher.map(TicketExtension::Voucher))
+            ..self.ticket(secret, right, None)
         })
     }
 
     /// Admits one node now, and returns a ticket that contains the roster, so the node needs no connection. Users repeat this call to carry
     /// later changes of the roster to that node, so it never changes the right of a known node.
+    ///
+    /// This node dials the other at `address` from now on, so an issuer behind NAT can admit a node that it can reach.
     pub fn issue_to(
         mut self,
         peer: PeerId,
+        address: Option<Multiaddr>,
         secret: InvitationSecret,
         right: Right,
         host: &Host<'_>,
@@ -108,6 +125,9 @@ impl TicketIssuer<'_> {
         self.0.check_governs()?;
         if peer == self.0.me || peer.to_bytes().last_chunk().and_then(peer_of) != Some(peer) {
             return Err(GroupError::InvalidBearer);
+        }
+        if !address.as_ref().is_none_or(is_dialable) {
+            return Err(GroupError::InvalidAddress);
         }
         let copy = host.copy.ok_or_else(GroupError::unreadable_copy)?;
         let Record {
@@ -121,6 +141,8 @@ impl TicketIssuer<'_> {
             self.grant(peer, right, host)?;
         }
         let target = self.admit(peer, right, copy, host)?;
+        let given = &mut self.0.record.given_addresses;
+        given.extend(address.map(|it| (peer, it)));
         let mut admission = OfflineAdmission {
             peer,
             roster: self.0.roster().clone(),
@@ -155,7 +177,7 @@ impl TicketIssuer<'_> {
         }
     }
 
-    /// This node's valid tickets, oldest first.
+    /// This node's valid tickets, oldest first. One without uses left is still valid for the nodes that have used it.
     pub fn list(&self, now_ms: u64) -> Vec<IssuedTicket> {
         let all = self.0.record.tickets.iter().map(StoredTicket::public);
         all.filter(|ticket| now_ms < ticket.expires_ms && !is_revoked(self.0.roster(), ticket.id))
@@ -208,7 +230,7 @@ impl TicketIssuer<'_> {
 
     /// Redeems one of this node's tickets.
     pub(crate) fn redeem(
-        self,
+        mut self,
         peer: PeerId,
         protocol: GroupProtocol,
         proof: &InvitationProof,
@@ -216,28 +238,35 @@ impl TicketIssuer<'_> {
     ) -> Result<Response, TicketRefusal> {
         self.0.check_governs().map_err(|_| TicketRefusal::Unknown)?;
         if is_revoked(self.0.roster(), proof.id) {
-            return Err(match protocol {
-                GroupProtocol::V1 => TicketRefusal::Unknown,
-                GroupProtocol::V2 => TicketRefusal::Revoked,
-            });
+            return Err(TicketRefusal::Revoked);
         }
         let is_proven = |ticket: &&StoredTicket| {
             ticket.id == proof.id && proof.verify(&ticket.verifier, &peer, &self.0.me)
         };
-        let ticket = self
-            .0
-            .record
-            .tickets
-            .iter()
-            .find(is_proven)
-            .ok_or(TicketRefusal::Unknown)?
-            .public();
-        self.respond(peer, protocol, ticket, host)
+        let mut tickets = self.0.record.tickets.iter();
+        let stored = tickets.find(is_proven).ok_or(TicketRefusal::Unknown)?;
+        if stored.uses.as_ref().is_some_and(|it| !it.admits(&peer)) {
+            return Err(TicketRefusal::Used);
+        }
+        let ticket = stored.public();
+        let response = self.respond(peer, protocol, ticket, host)?;
+        if matches!(response, Response::Admitted(..)) {
+            let stored = self
+                .0
+                .record
+                .tickets
+                .iter_mut()
+                .find(|it| it.id == ticket.id);
+            if let Some(uses) = stored.and_then(|it| it.uses.as_mut()) {
+                uses.bearers.insert(peer);
+            }
+        }
+        Ok(response)
     }
 
     /// Redeems another writer's ticket.
     pub(crate) fn redeem_voucher(
-        self,
+        mut self,
         peer: PeerId,
         issuer: &PeerId,
         voucher: &Voucher,
@@ -258,7 +287,7 @@ impl TicketIssuer<'_> {
     }
 
     fn respond(
-        mut self,
+        &mut self,
         peer: PeerId,
         protocol: GroupProtocol,
         ticket: IssuedTicket,

@@ -1,9 +1,10 @@
 //! Sharing: the state machines of a database that standalone peers share by tickets, without I/O. Each subscriber keeps a [`Group`], whose roster is a set of signed changes.
 //!
-//! **The rule.** Any writer can admit a node, or *restrict* it: remove it or make it read-only. A restriction holds until a new admission
-//! lifts it explicitly. A restricted node's blocks and roster changes count if a remaining writer received them before hearing of the
-//! restriction; the other nodes undo the rest. Two nodes exchange rosters before blocks, so each learns of the other's restrictions before
-//! it accepts any data. In an owned group, only the owner admits and restricts; see [`Charter`].
+//! **The rule.** The group's owner can admit a node, or *restrict* it: remove it or make it read-only. A restriction holds until a new
+//! admission lifts it explicitly. A restricted node's blocks count if a remaining writer received them before hearing of the restriction;
+//! the other nodes undo the rest. Two nodes exchange rosters before blocks, so each learns of the other's restrictions before it accepts
+//! any data. A group that release 0.8.0 or earlier founded may have no owner. Every writer then admits and restricts, and a restricted
+//! node's roster changes count as its blocks do; see [`Charter`].
 //!
 //! `tests.rs` is the model, and `docs/design/groups.md` has the reasons. The `kvdb` crate and the simulator drive this code. It is not part
 //! of the API, and any release may change it; `hoarder::group` has the types that applications need.
@@ -30,6 +31,8 @@ mod obstacle;
 mod reach;
 mod record;
 mod redemption;
+#[cfg(any(test, feature = "testing"))]
+mod released;
 mod revocation;
 mod rollback;
 mod roster;
@@ -40,6 +43,7 @@ mod testing;
 #[cfg(test)]
 mod tests;
 mod ticket;
+mod uses;
 mod view;
 mod voucher;
 
@@ -55,7 +59,7 @@ pub use declaration::LocalCopy;
 pub use departure::{Departure, DepartureStep};
 pub use error::{GroupError, TicketRefusal};
 pub use exchange::RosterCall;
-pub use issuer::{IssuedTicket, TicketIssuer};
+pub use issuer::{IssuedTicket, TicketIssuer, TicketTerms};
 pub use machine::{Group, Host};
 pub use moving::ExtraBlocks;
 pub use names::distinct_names;

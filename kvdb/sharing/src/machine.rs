@@ -249,17 +249,14 @@ impl Group {
         &self.record.roster
     }
 
-    /// Whether any node is the group's owner.
-    pub fn has_owner(&self) -> bool {
-        self.roster().charter.owner.is_some()
-    }
-
     /// Whether this node is the group's owner.
     pub fn is_owner(&self) -> bool {
         self.roster().charter.owner == Some(self.me)
     }
 
-    /// This state in a program that ignores the owner, for tests to sign changes that the other nodes must refuse.
+    /// This state without the owner, for tests: to sign changes that the other nodes must refuse, or to stand in for a group of an
+    /// earlier release.
+    #[cfg(any(test, feature = "testing"))]
     #[must_use]
     pub fn ignoring_owner(&self) -> Self {
         let mut group = self.clone();
@@ -422,15 +419,20 @@ impl Group {
     }
 
     /// The peers to stay connected to, with their addresses.
-    pub fn wanted_peers(&self) -> BTreeMap<PeerId, &[Multiaddr]> {
+    pub fn wanted_peers(&self) -> BTreeMap<PeerId, Vec<Multiaddr>> {
         if self.record.phase == Phase::Left || self.right() == Right::Removed {
             return BTreeMap::new();
         }
-        let addresses = |peer| self.roster().presence(&peer).map(|it| &it.addresses[..]);
+        let addresses = |peer| {
+            let published = self.roster().presence(&peer).into_iter();
+            let given = self.record.given_addresses.get(&peer).into_iter();
+            given
+                .chain(published.flat_map(|it| &it.addresses))
+                .cloned()
+                .collect()
+        };
         let peers = self.others().into_keys().chain(self.sought_peers());
-        peers
-            .map(|peer| (peer, addresses(peer).unwrap_or_default()))
-            .collect()
+        peers.map(|peer| (peer, addresses(peer))).collect()
     }
 
     /// The nodes that have left according to the roster, and that this node is now asking whether they have returned.
@@ -464,7 +466,14 @@ impl Group {
         match (self.right(), self.roster().charter.owner) {
             (Right::Removed, _) => Err(GroupError::Removed(name)),
             _ if !self.is_subscribed() => Err(GroupError::Left(name)),
-            (_, Some(owner)) if owner != self.me => Err(GroupError::NotOwner { name, owner }),
+            (_, Some(owner)) if owner != self.me => Err(GroupError::NotOwner {
+                name,
+                owner,
+                owner_name: self
+                    .roster()
+                    .presence(&owner)
+                    .and_then(|it| it.name.clone()),
+            }),
             (Right::Read, _) => Err(GroupError::NotWriter(name)),
             (Right::Write, _) => Ok(()),
         }
@@ -658,7 +667,7 @@ impl Group {
         if let Some(exchange) = self.exchanges.get_mut(peer) {
             exchange.protocol = match call.protocol {
                 GroupProtocol::V1 => GroupProtocol::V2,
-                GroupProtocol::V2 => GroupProtocol::V1,
+                GroupProtocol::V2 | GroupProtocol::V3 => GroupProtocol::V1,
             };
         }
     }
@@ -783,7 +792,7 @@ impl Group {
             }
             Request::Redeem(_, proof) => {
                 let response = self.tickets().redeem(peer, protocol, proof, host);
-                return response.unwrap_or_else(Response::Refused);
+                return response.unwrap_or_else(|it| Response::Refused(protocol.express(it)));
             }
             Request::Present(_, issuer, voucher) => {
                 let response = self.tickets().redeem_voucher(peer, issuer, voucher, host);
@@ -796,12 +805,12 @@ impl Group {
         let ours = roster.digest();
         if let Some(exchange) = self.exchanges.get_mut(&peer) {
             exchange.requested(&roster, ours, theirs);
-            if protocol == GroupProtocol::V2 {
-                exchange.protocol = protocol;
+            if protocol >= GroupProtocol::V2 {
+                exchange.protocol = GroupProtocol::V2;
             }
         }
         let is_removed =
-            protocol == GroupProtocol::V2 && roster.right(&peer) == Some(Right::Removed);
+            protocol >= GroupProtocol::V2 && roster.right(&peer) == Some(Right::Removed);
         if let (Request::Update(_, abridged), false) = (request, is_removed) {
             if ours != theirs {
                 return Response::Difference {

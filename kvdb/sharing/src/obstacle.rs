@@ -155,6 +155,15 @@ impl ActiveSubscription<'_> {
         self.group.label(peer)
     }
 
+    /// Where a user can change the group.
+    fn governor(&self) -> String {
+        match self.group.roster().charter().owner {
+            Some(owner) if owner == self.group.me => self.label(&owner),
+            Some(owner) => format!("the owner {}", self.label(&owner)),
+            None => "a writer".to_owned(),
+        }
+    }
+
     /// Detects that a reader has discarded blocks that another node needs. That node refuses a snapshot from a reader.
     fn refused_rows(&self) -> Option<Obstacle> {
         let view = self.view;
@@ -233,8 +242,9 @@ impl ActiveSubscription<'_> {
         let message = format!(
             "{} is absent, and may lack values of {name} that this node cannot forward, because it is read-only and no longer has their \
              history; two writers must meet, so start it while another writer runs. If it is gone for good, run \
-             `kvdb subscribers {name} --remove {writer}` on a writer",
-            self.label(&writer)
+             `kvdb subscribers {name} --remove {writer}` on {}",
+            self.label(&writer),
+            self.governor()
         );
         Some(Obstacle::warning(Reason::WritersMustMeet, message))
     }
@@ -258,9 +268,10 @@ impl ActiveSubscription<'_> {
             format!(
                 "{} cannot tell yet which writes to {name} the group has kept from a node that was removed or made read-only, and will \
                  undo only those that no writer has; it waits for every writer, so start {}, \
-                 or run `kvdb subscribers {name} --remove PEER` on a writer if it is gone for good. If no node can do that, {}",
+                 or run `kvdb subscribers {name} --remove PEER` on {} if it is gone for good. If no node can do that, {}",
                 self.label(reader),
                 awaited.join(" and "),
+                self.governor(),
                 way_out(name)
             )
         };

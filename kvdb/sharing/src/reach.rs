@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use kvdb_proto::Multiaddr;
 use kvdb_proto::discovery::address::{host_name, ip, is_relayed};
 use kvdb_proto::internal::{is_mesh_vpn, is_public};
+use kvdb_proto::{Multiaddr, PeerId};
 use multiaddr::Protocol;
 
 use super::Ticket;
@@ -17,7 +17,7 @@ const ACROSS_NETWORKS: &str = "start both peers with `--upnp`, or run `kvdb rela
 
 /// From where an address can be dialled, widest first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Reachability {
+enum Reachability {
     Public,
     Relayed,
     Vpn,
@@ -39,14 +39,6 @@ impl Reachability {
             _ => Self::Public,
         }
     }
-
-    pub(crate) fn widest(addresses: &[Multiaddr]) -> Self {
-        addresses
-            .iter()
-            .map(Self::of)
-            .min()
-            .unwrap_or(Self::Machine)
-    }
 }
 
 /// The messages about where a ticket works.
@@ -58,6 +50,8 @@ pub struct TicketReach {
     /// The port of the first of those addresses, such as `TCP port 7071`.
     port: String,
     other_writers: usize,
+    /// The command that has issued the ticket, without the options that do not affect the right.
+    command: String,
 }
 
 impl TicketReach {
@@ -65,14 +59,19 @@ impl TicketReach {
     pub fn of(ticket: &Ticket) -> Option<Self> {
         // The other writers' addresses may be out of date, and count only while those writers run.
         let other_writers = ticket.voucher().map_or(0, |it| it.writers.len());
-        Self::at(&ticket.addresses, other_writers)
+        let right = if ticket.read_only { " --read-only" } else { "" };
+        Some(Self {
+            other_writers,
+            command: format!("kvdb share {}{right}", ticket.database),
+            ..Self::at(&ticket.addresses)?
+        })
     }
 
     /// Where a fleet's invitation with these addresses works, and the remedy. `None` if it may work from other networks.
     pub fn limit_of_invitation(addresses: &[Multiaddr]) -> Option<String> {
         // The new node must reach the member directly.
         let direct = addresses.iter().filter(|it| !is_relayed(it));
-        let found = Self::at(&direct.cloned().collect::<Vec<_>>(), 0)?;
+        let found = Self::at(&direct.cloned().collect::<Vec<_>>())?;
         let remedy = match found.reach {
             Reachability::Public | Reachability::Relayed | Reachability::Vpn => return None,
             Reachability::Ipv6 | Reachability::Network => {
@@ -86,7 +85,7 @@ impl TicketReach {
         Some(format!("the invitation works {place}; {remedy}"))
     }
 
-    fn at(addresses: &[Multiaddr], other_writers: usize) -> Option<Self> {
+    fn at(addresses: &[Multiaddr]) -> Option<Self> {
         let all = || addresses.iter();
         let reach = all().map(Reachability::of).min()?;
         let mut listed = BTreeSet::new();
@@ -112,7 +111,8 @@ impl TicketReach {
             reach,
             hosts,
             port,
-            other_writers,
+            other_writers: 0,
+            command: String::new(),
         })
     }
 
@@ -150,14 +150,25 @@ impl TicketReach {
         )];
         match self.reach {
             Reachability::Public | Reachability::Relayed | Reachability::Vpn => {}
-            Reachability::Ipv6 | Reachability::Network => lines.push(format!("for another network, {ACROSS_NETWORKS}")),
+            Reachability::Ipv6 | Reachability::Network => lines.push(format!(
+                "for another network, {ACROSS_NETWORKS}. For a node with a public address, run {}",
+                self.dialling_command("ITS_PEER_ID")
+            )),
             Reachability::Machine => lines.push("for another machine, check the network connection and `p2p.listen`, and share again".to_owned()),
         }
         lines
     }
 
+    /// The command with which the issuer admits a node that it can dial.
+    fn dialling_command(&self, peer: &str) -> String {
+        format!(
+            "`{} --peer /ip4/PUBLIC_IP/tcp/7071/p2p/{peer}`",
+            self.command
+        )
+    }
+
     /// The likely cause and the remedy, for a bearer that has reached no writer.
-    pub fn failure(&self) -> String {
+    pub fn failure(&self, bearer: Option<&PeerId>) -> String {
         let writers = self.writers("the ticket's issuer");
         let Self { hosts, port, .. } = self;
         let advice = match self.reach {
@@ -169,7 +180,16 @@ impl TicketReach {
             ),
             Reachability::Machine => "The ticket works only on the issuer's machine. If that is this one, start it; if not, check its network connection and `p2p.listen`, and get a new ticket".to_owned(),
         };
-        format!("cannot reach {writers} at {hosts}. {advice}")
+        let reversal = match self.reach {
+            Reachability::Public | Reachability::Ipv6 | Reachability::Network => format!(
+                ". If this node has a public address, let the issuer dial it instead: run {} there, and subscribe with that ticket",
+                self.dialling_command(
+                    &bearer.map_or_else(|| "THIS_PEER_ID".to_owned(), PeerId::to_string)
+                )
+            ),
+            Reachability::Relayed | Reachability::Vpn | Reachability::Machine => String::new(),
+        };
+        format!("cannot reach {writers} at {hosts}. {advice}{reversal}")
     }
 }
 

@@ -1,16 +1,17 @@
 //! The stored part of a group. `codec` has its encoding.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crdt::{DatabaseName, VersionVector};
-use kvdb_proto::Multiaddr;
 use kvdb_proto::internal::admission::InvitationId;
+use kvdb_proto::{Multiaddr, PeerId};
 
 use super::codec::RECORD_VERSION;
 use super::declaration::CopyReview;
 use super::dispute::Disputes;
 use super::issuer::StoredTicket;
-use super::{GroupId, Roster};
+use super::{GroupId, Right, Roster};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Phase {
@@ -38,6 +39,8 @@ pub(crate) struct Record {
     pub(crate) arrival: Option<Arc<VersionVector>>,
     /// The relays of the group from which this node has founded this one. It publishes them as its own until another subscriber has a relay.
     pub(crate) inherited_relays: Vec<Multiaddr>,
+    /// The addresses that a user gave when this node admitted these nodes. A node need not know the address at which others reach it.
+    pub(crate) given_addresses: BTreeMap<PeerId, Multiaddr>,
     /// The last ticket that a writer has accepted from this node, or refused.
     pub(crate) used_ticket: Option<InvitationId>,
 }
@@ -58,6 +61,7 @@ impl Record {
             disputes: Disputes::default(),
             arrival: None,
             inherited_relays: Vec::new(),
+            given_addresses: BTreeMap::new(),
             used_ticket: None,
         }
     }
@@ -68,6 +72,8 @@ impl Record {
         change(&self.id, &mut self.roster);
         if self.roster.restrictions().count() != before {
             self.tickets.clear();
+            self.given_addresses
+                .retain(|peer, _| self.roster.right(peer) != Some(Right::Removed));
         }
     }
 }

@@ -5,6 +5,8 @@
 //! revocation responds within 3 s. Asking for admission at once and discarding it later would not do: the writer's roster would already
 //! list the bearer.
 //!
+//! Only a ticket with a [voucher](super::Voucher) names several writers.
+//!
 //! The writers that have responded are then asked one at a time, the issuer first. The first to admit or refuse the bearer decides.
 
 #[cfg(test)]
@@ -91,7 +93,9 @@ impl Redemption {
             inquiry: Request::Redeem(ticket.group, ticket.secret.prove(me, me)),
             writers: redeemers.into_iter().map(named).collect(),
             first_response: None,
-            cause: TicketReach::of(ticket).ok_or(GroupError::Ticket)?.failure(),
+            cause: TicketReach::of(ticket)
+                .ok_or(GroupError::Ticket)?
+                .failure(Some(me)),
             outcome: None,
         })
     }
@@ -166,9 +170,9 @@ impl Redemption {
     fn abstained(&mut self, by: PeerId, response: &Response) {
         let name = &self.database;
         self.cause = match response {
-            Response::Unavailable => format!(
-                "the writer {by} cannot open its copy of {name}; see `kvdb status` there, or get a ticket from another subscriber"
-            ),
+            Response::Unavailable => {
+                format!("the writer {by} cannot open its copy of {name}; see `kvdb status` there")
+            }
             _ => format!(
                 "the writer {by} cannot redeem the ticket for its issuer, because it has left, was restored, or has missed a change of the group; \
                  start the issuer, or get a ticket from another subscriber"

@@ -4,6 +4,7 @@ mod owners;
 mod returns;
 mod splits;
 mod tickets;
+mod uses;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,7 +19,7 @@ use super::declaration::block_rules;
 use super::*;
 use crate::codec::Standard;
 use crate::testing::{assert_pinned, key, member};
-use kvdb_proto::internal::admission::InvitationSecret;
+use kvdb_proto::internal::admission::{InvitationId, InvitationSecret};
 use kvdb_proto::internal::codec::Field as _;
 
 const NODES: usize = 6;
@@ -65,6 +66,12 @@ struct Written {
     needed: VersionVector,
 }
 
+/// A ticket that counts its uses. Unlike its issuer's record, this survives a restore.
+struct Counted {
+    uses: usize,
+    admitted: BTreeSet<PeerId>,
+}
+
 #[derive(Default)]
 struct World {
     nodes: Vec<Node>,
@@ -72,6 +79,7 @@ struct World {
     blocks: BTreeMap<ReplicaId, Written>,
     /// The blocks that a writer has received before it heard that their author was restricted.
     accepted: VersionVector,
+    counted: BTreeMap<InvitationId, Counted>,
     /// When the nodes last reconnected.
     connected_at: Duration,
     now: Duration,
@@ -84,6 +92,14 @@ fn founding(id: GroupId, charter: Charter) -> Founding {
         name: "notes".parse().unwrap(),
         generation: 0,
         charter,
+    }
+}
+
+fn terms(right: Right, uses: u32) -> TicketTerms {
+    TicketTerms {
+        right,
+        ttl: DAY,
+        uses,
     }
 }
 
@@ -206,13 +222,33 @@ impl World {
     }
 
     fn issue(&mut self, node: usize, right: Right) -> Option<Ticket> {
+        self.issue_for(node, right, 1)
+    }
+
+    fn issue_for(&mut self, node: usize, right: Right, uses: u32) -> Option<Ticket> {
+        let secret = InvitationSecret(self.bytes());
+        let address = "/ip4/10.0.0.1/tcp/1".parse().unwrap();
+        let ticket = self.with(node, |group, host| {
+            let tickets = group.as_mut()?.tickets();
+            tickets
+                .issue(secret, terms(right, uses), &[address], host)
+                .ok()
+        })?;
+        let counted = Counted {
+            uses: uses as usize,
+            admitted: BTreeSet::new(),
+        };
+        self.counted.insert(ticket.id(), counted);
+        Some(ticket)
+    }
+
+    fn issue_as_0_8_0(&mut self, node: usize, right: Right) -> Option<Ticket> {
         let secret = InvitationSecret(self.bytes());
         let address = "/ip4/10.0.0.1/tcp/1".parse().unwrap();
         self.with(node, |group, host| {
+            let group = group.as_mut()?;
             group
-                .as_mut()?
-                .tickets()
-                .issue(secret, right, DAY, &[address], host)
+                .issue_as_0_8_0(secret, terms(right, 1), &[address], host)
                 .ok()
         })
     }
@@ -221,10 +257,28 @@ impl World {
         let peer = self.id(from);
         let request = Request::decode(request.encode()).unwrap();
         let response = self.with(to, |group, host| match group {
-            Some(group) => group.respond(peer, GroupProtocol::V2, &request, host),
+            Some(group) => group.respond(peer, GroupProtocol::V3, &request, host),
             None => request.refusal(),
         });
+        if let Request::Redeem(_, proof) = &request {
+            self.check_uses(proof.id, peer, &response);
+        }
         Response::decode(response.encode()).unwrap()
+    }
+
+    /// A ticket admits no more nodes than it has uses, and counts as used only for further nodes.
+    fn check_uses(&mut self, ticket: InvitationId, peer: PeerId, response: &Response) {
+        match (self.counted.get_mut(&ticket), response) {
+            (Some(counted), Response::Admitted(..)) => {
+                counted.admitted.insert(peer);
+                assert!(counted.admitted.len() <= counted.uses, "too many nodes");
+            }
+            (counted, Response::Refused(TicketRefusal::Used)) => {
+                let Counted { uses, admitted } = counted.expect("a ticket of 0.8.0 has no limit");
+                assert!(admitted.len() == *uses && !admitted.contains(&peer));
+            }
+            _ => {}
+        }
     }
 
     fn number(&self, peer: &PeerId) -> usize {
@@ -274,7 +328,7 @@ impl World {
             group
                 .as_mut()?
                 .tickets()
-                .issue_to(peer, secret, right, host)
+                .issue_to(peer, None, secret, right, host)
                 .ok()
         })
     }
@@ -445,7 +499,9 @@ impl World {
         let right = [Right::Write, Right::Write, Right::Read][self.below(3)];
         let b = (a + 1 + self.below(NODES - 1)) % NODES;
         match self.below(35) {
-            0..4 => tickets.extend(self.issue(a, right)),
+            0 | 1 => tickets.extend(self.issue_as_0_8_0(a, right)),
+            2 => tickets.extend(self.issue(a, right)),
+            3 => tickets.extend(self.issue_for(a, right, 2)),
             4..9 => {
                 if let Some(ticket) = tickets.last().filter(|it| it.issuer != self.id(a)) {
                     let issuer = self.number(&ticket.issuer);
@@ -799,8 +855,7 @@ fn ticket_names_no_relay_of_another_group() {
     let ticket = world.with(0, |group, host| {
         group.as_mut().unwrap().tickets().issue(
             InvitationSecret([1; 16]),
-            Right::Read,
-            DAY,
+            terms(Right::Read, 1),
             &addresses,
             host,
         )
@@ -811,7 +866,7 @@ fn ticket_names_no_relay_of_another_group() {
 #[test]
 fn ticket_expires_and_a_restriction_anywhere_voids_it() {
     let mut world = World::new(0);
-    let first = world.issue(0, Right::Write).unwrap();
+    let first = world.issue_for(0, Right::Write, 3).unwrap();
     for node in [1, 2] {
         world.redeem(node, &first).unwrap();
     }
@@ -822,7 +877,7 @@ fn ticket_expires_and_a_restriction_anywhere_voids_it() {
     for node in [2, 3] {
         assert_eq!(world.redeem(node, &first), Err(TicketRefusal::Unknown));
     }
-    let mut second = world.issue(0, Right::Read).unwrap();
+    let mut second = world.issue_for(0, Right::Read, 2).unwrap();
     world.redeem(2, &second).unwrap();
     assert!(world.issue(2, Right::Read).is_none() && !world.restrict(2, 1, Right::Removed));
     world.now += DAY;
@@ -862,7 +917,7 @@ fn stranger_learns_nothing_and_cannot_forge_an_admission() {
 #[test]
 fn ticket_and_record_keep_their_bytes() {
     let mut world = World::new(0);
-    let ticket = world.issue(0, Right::Read).unwrap();
+    let ticket = world.issue_as_0_8_0(0, Right::Read).unwrap();
     let text = ticket.reveal();
     assert_eq!(
         format!(" {}\n{} ", &text[..40], &text[40..]).parse(),
@@ -904,18 +959,21 @@ fn ticket_and_record_keep_their_bytes() {
     assert_pinned(&messages, "d454027fb595fa94");
 }
 
-/// A founder's record in version 2, which lacks the four bytes of the default charter, the arrival and the relays.
+/// A founder's record in version 2, which lacks the six bytes from the default charter on. Version 3 lacks the last two of those.
 fn released_record(group: &Group) -> bytes::Bytes {
+    let mut group = group.clone();
+    for ticket in &mut group.record.tickets {
+        ticket.uses = None;
+    }
     let current = group.encode();
-    let [3, fields @ .., 0x40, 0, 0x80, 0x80] = &current[..] else {
+    let [4, fields @ .., 0x40, 0, 0x80, 0x80, 0x80, 0x80] = &current[..] else {
         panic!("not a founder's record: {current:x?}");
     };
     let released = bytes::Bytes::from([&[2], fields].concat());
-    assert!(
-        Group::decode(group.me, released.clone())
-            .unwrap()
-            .is_stored_as(group)
-    );
+    let version_3 = [&[3], fields, &[0x40, 0, 0x80, 0x80]].concat();
+    for bytes in [released.clone(), version_3.into()] {
+        assert!(Group::decode(group.me, bytes).unwrap().is_stored_as(&group));
+    }
     released
 }
 

@@ -30,7 +30,7 @@ pub struct Ticket {
     pub addresses: Vec<Multiaddr>,
     pub(crate) group: GroupId,
     pub(crate) secret: InvitationSecret,
-    /// `None` if only the issuer redeems the ticket, as in release 0.6.0.
+    /// `None` if only the issuer redeems the ticket.
     pub(crate) extension: Option<TicketExtension>,
     pub(crate) charter: Charter,
 }

@@ -7,24 +7,20 @@ use crdt::mutation::Defect;
 use crdt::{Verifier, VersionVector};
 use kvdb_proto::{Multiaddr, PeerId};
 
-use super::reach::Reachability;
 use super::revocation::{is_revoked, valid_from};
 use super::roster::{Digest, message, verify};
-use super::{
-    GroupError, GroupId, Host, IssuedTicket, Right, Roster, SubscriptionState, Ticket,
-    TicketRefusal,
-};
+use super::{GroupError, GroupId, IssuedTicket, Right, Roster, Ticket, TicketRefusal};
 use crate::codec::Standard;
 use kvdb_proto::internal::codec::Field as _;
 
 const VOUCHER: &[u8] = b"kvdb/group-voucher/1";
 const ADMISSION: &[u8] = b"kvdb/group-admission/1";
 
-/// Most writers that a voucher names. Each makes the ticket longer.
+/// Most writers that a voucher names.
 pub(crate) const MAX_NAMED_WRITERS: usize = 3;
-const ADDRESSES_PER_WRITER: usize = 3;
 
-/// Lets other writers admit a ticket's bearer. The signature is the secret, so the issuer does not store it.
+/// Lets other writers admit a ticket's bearer; the signature is the secret. Only releases 0.7.0 and 0.8.0 sign vouchers, in groups without
+/// an owner, because several writers cannot count a ticket's uses.
 ///
 /// **The rule.** A writer redeems a voucher that names it, if it knows the same restrictions as the issuer did, and no revocation. If the
 /// writer knows more restrictions, the bearer might be a restricted node. If it knows fewer, the new subscriber would send its writes to a
@@ -47,44 +43,7 @@ impl fmt::Debug for Voucher {
 }
 
 impl Voucher {
-    /// Signs a voucher for the writers that a bearer is most likely to reach. `None` in an owned group, if there is no other
-    /// writer, or while a subscriber runs release 0.6.0, which neither reads vouchers nor forwards revocations.
-    pub(crate) fn sign(
-        group: &GroupId,
-        me: &PeerId,
-        ticket: IssuedTicket,
-        roster: &Roster,
-        host: &Host<'_>,
-    ) -> Option<Self> {
-        let others = roster.writers().into_iter().filter(|it| it != me);
-        let mut writers: Vec<_> = others
-            .filter_map(|writer| Some((writer, roster.presence(&writer)?)))
-            .collect();
-        writers.retain(|(_, it)| it.state != SubscriptionState::Left);
-        if writers.is_empty() || roster.is_mixed() || roster.charter.owner.is_some() {
-            return None;
-        }
-        writers.sort_by_key(|(peer, presence)| {
-            let is_offline = !host.peers.connections.contains_key(peer);
-            (is_offline, Reachability::widest(&presence.addresses))
-        });
-        let best = |all: &[Multiaddr]| all.iter().take(ADDRESSES_PER_WRITER).cloned().collect();
-        let named = writers.into_iter().take(MAX_NAMED_WRITERS);
-        let mut voucher = Self {
-            ticket,
-            issued_ms: host.now_ms.max(valid_from(roster, me)),
-            restrictions: roster.restrictions().count(),
-            digest: roster.restrictions_digest(),
-            writers: named
-                .map(|(peer, it)| (peer, best(&it.addresses)))
-                .collect(),
-            signature: [0; 64],
-        };
-        voucher.signature = host.signer.sign(&voucher.message(group));
-        Some(voucher)
-    }
-
-    fn message(&self, group: &GroupId) -> Vec<u8> {
+    pub(crate) fn message(&self, group: &GroupId) -> Vec<u8> {
         message(VOUCHER, group, &Standard.encode(self))
     }
 

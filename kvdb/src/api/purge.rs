@@ -145,9 +145,11 @@ impl Database {
         self.check_writable()?;
         self.check_grant([None])?;
         let policy = self.node().gate.policy();
-        if policy.rules.groups.has_other_owner(&self.id()) {
-            let cause = "only the owner of the database's group may purge it (`kvdb subscribers` names the owner; if that is lost, see `kvdb share --new-group`)";
-            return Err(WriteError::NotWriter { cause }.into());
+        let groups = &policy.rules.groups;
+        if let Some(id) = groups.other_owner(&self.id()) {
+            let name = groups.names.get(&id);
+            let owner = name.map_or_else(|| id.to_string(), |name| format!("{name} ({id})"));
+            return Err(WriteError::NotOwner { owner }.into());
         }
         Ok(())
     }

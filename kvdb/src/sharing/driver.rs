@@ -92,7 +92,7 @@ impl Driver {
             return Err(format!("{name} is shared by tickets, but {error}"));
         }
         // Listen before applying the rules, which admit connections. A peer that found no listener would take this node for release 0.6.0.
-        let listeners = [GroupProtocol::V2, GroupProtocol::V1].map(|protocol| {
+        let listeners = GroupProtocol::ALL.map(|protocol| {
             Some((
                 protocol,
                 driver.node.streams()?.accept_queued(protocol.name())?,
@@ -379,12 +379,11 @@ impl Driver {
         let mut wanted = BTreeMap::<PeerId, Vec<Multiaddr>>::new();
         for (peer, addresses) in applied.state.groups.values().flat_map(Group::wanted_peers) {
             let known = wanted.entry(peer).or_default();
-            let new = addresses
-                .iter()
-                .filter(|it| !known.contains(it))
-                .cloned()
-                .collect::<Vec<_>>();
-            known.extend(new);
+            for address in addresses {
+                if !known.contains(&address) {
+                    known.push(address);
+                }
+            }
         }
         for peer in applied.kept.keys().filter(|it| !wanted.contains_key(it)) {
             node.release_peer(*peer).await;

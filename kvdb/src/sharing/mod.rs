@@ -16,13 +16,13 @@ mod ticker;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::{DatabaseId, DatabaseInfo, DatabaseName, Node, PeerId};
+use crate::{DatabaseId, DatabaseInfo, DatabaseName, Multiaddr, Node, PeerId};
 use kvdb_proto::internal::admission::{InvitationId, InvitationSecret};
 use kvdb_sharing::{
     Charter, ClashResolution, ExtraBlocks, Founding, Group, Host, NameClash, OBSTACLE_GRACE,
 };
 use kvdb_sharing::{
-    GroupError, IssuedTicket, Obstacle, PEER_TIMEOUT, Right, SubscriptionState, Ticket,
+    GroupError, IssuedTicket, Obstacle, PEER_TIMEOUT, Right, SubscriptionState, Ticket, TicketTerms,
 };
 use tokio::time::{sleep, timeout};
 
@@ -51,16 +51,20 @@ pub struct ShareOptions {
     pub read_only: bool,
     /// How long the ticket admits nodes, a day by default. Admitted nodes stay subscribed after it expires.
     pub ttl: Duration,
+    /// How many nodes the ticket admits, one by default. Each of them may use it again.
+    pub uses: u32,
     /// Shares the database even if it syncs with peers that have no ticket. Those peers then stop syncing it.
     pub leave_peers: bool,
     /// Admits this peer at once; an existing subscriber keeps its right. The ticket is then valid only for that peer, never
     /// expires, and contains the list of subscribers, so the peer can use it offline.
     pub peer: Option<PeerId>,
+    /// Where this node dials `peer` from now on, without the peer id. With it, an owner behind NAT can admit a public server.
+    pub peer_address: Option<Multiaddr>,
     /// Leaves the database's group, and founds a new one from this node's copy. That also works on a reader or a removed node. The
     /// others follow with [`SubscribeOptions::leave_group`]. Each call with this option founds another group.
     pub new_group: bool,
-    /// Makes this node the owner of the group that the call founds: only it admits, restricts, removes and purges. The call fails if
-    /// the database already has a group without an owner, or with another one.
+    /// Has no effect, since every new group has an owner.
+    #[doc(hidden)]
     pub owned: bool,
 }
 
@@ -69,11 +73,35 @@ impl Default for ShareOptions {
         Self {
             read_only: false,
             ttl: Duration::from_hours(24),
+            uses: 1,
             leave_peers: false,
             peer: None,
+            peer_address: None,
             new_group: false,
             owned: false,
         }
+    }
+}
+
+impl ShareOptions {
+    fn terms(&self) -> Result<TicketTerms, GroupError> {
+        let is_consistent = match self.peer {
+            Some(_) => self.uses == 1,
+            None => self.peer_address.is_none(),
+        };
+        let right = if self.read_only {
+            Right::Read
+        } else {
+            Right::Write
+        };
+        let terms = TicketTerms {
+            right,
+            ttl: self.ttl,
+            uses: self.uses,
+        };
+        is_consistent
+            .then_some(terms)
+            .ok_or(GroupError::PeerOptions)
     }
 }
 
@@ -84,6 +112,9 @@ pub struct SubscribeOptions {
     /// Merges this node's own database of that name into the group's. Without this option, or with a read-only ticket, such a
     /// database makes the call fail. If the node regains the right to write, this also merges the writes that the group had
     /// refused, instead of moving them to a file in `salvage/`.
+    ///
+    /// A ticket for the database `default` always needs this option, unless the node already shares that. A reader may set it if its
+    /// `default` is empty.
     pub merge: bool,
     /// Moves this node's copy from its present group to the ticket's. If the copy has writes that the new group lacks, the call
     /// fails with [`GroupError::ExtraWrites`] or [`GroupError::UnrelatedGroup`] unless `merge` or `set_aside` is set.
@@ -158,9 +189,10 @@ impl Groups {
         task.await.map_err(failed)?
     }
 
-    /// Issues a ticket for any number of nodes, and creates the database if necessary. From then on, only subscribers get the
-    /// database. To redeem the ticket, a node must reach this node or one of up to three other writers that the ticket names. In an
-    /// owned group, it must reach the owner.
+    /// Issues a ticket, and creates the database if necessary. To redeem the ticket, a node must reach this one.
+    ///
+    /// The first call founds the database's group, with this node as its owner: only it admits, restricts, removes and purges. From
+    /// then on, only subscribers get the database.
     pub async fn share(
         &self,
         name: &DatabaseName,
@@ -179,6 +211,7 @@ impl Groups {
         let driver = &self.0;
         let node = &self.0.node;
         driver.check_private()?;
+        let terms = options.terms()?;
         let has_copy = self.info(name).await?.is_some();
         if options.new_group && !has_copy {
             return Err(GroupError::NotFound(name.clone()));
@@ -188,10 +221,6 @@ impl Groups {
             .as_ref()
             .filter(|group| !options.new_group && (group.is_subscribed() || !has_copy));
         let generation = match group {
-            // In a group with an owner, another node is refused as it is without the option.
-            Some(group) if options.owned && !group.has_owner() => {
-                return Err(GroupError::AlreadyFounded(name.clone()));
-            }
             Some(group) => group.database().1,
             None => {
                 let copy = node.database(name).await.map_err(failed)?;
@@ -208,15 +237,10 @@ impl Groups {
             name: name.clone(),
             generation,
             charter: Charter {
-                owner: options.owned.then(|| node.peer_id()),
+                owner: Some(node.peer_id()),
                 succeeded_ms: options.new_group.then(wall_ms),
             },
         });
-        let right = if options.read_only {
-            Right::Read
-        } else {
-            Right::Write
-        };
         let addresses = node.dialable_addresses();
         let presence = driver
             .presence(name, DatabaseId::of(name, generation))
@@ -234,11 +258,13 @@ impl Groups {
             // A new group's roster must name its founder before it goes into a ticket.
             group.observe(presence.clone(), host);
             let secret = InvitationSecret(rand::random());
+            let tickets = group.tickets();
             match options.peer {
-                Some(peer) => group.tickets().issue_to(peer, secret, right, host),
-                None => group
-                    .tickets()
-                    .issue(secret, right, options.ttl, &addresses, host),
+                Some(peer) => {
+                    let address = options.peer_address.clone();
+                    tickets.issue_to(peer, address, secret, terms.right, host)
+                }
+                None => tickets.issue(secret, terms, &addresses, host),
             }
         };
         if founding.is_some() && earlier.is_some() {
@@ -258,8 +284,7 @@ impl Groups {
         }
     }
 
-    /// Revokes any writer's ticket by its text, or one of this node's by its id, and returns the id. Nodes that the ticket has
-    /// admitted stay subscribed. The revocation reaches the other writers in the same way as a [restriction](Self::restrict).
+    /// Revokes a ticket by its text or its id, and returns the id. Nodes that the ticket has admitted stay subscribed.
     pub async fn revoke(
         &self,
         name: &DatabaseName,
@@ -311,12 +336,10 @@ impl Groups {
         }
         let ticket: Ticket = ticket_or_name.parse()?;
         let name = ticket.database.clone();
-        if !self
-            .0
-            .group(&name)
-            .await
-            .is_some_and(|it| it.has_used(&ticket))
-        {
+        let group = self.0.group(&name).await;
+        if group.as_ref().is_some_and(|it| it.has_used(&ticket)) {
+            ticket.check_default(group.as_ref(), options.merge)?;
+        } else {
             let error = match self.redeem(ticket.clone(), options.clone()).await {
                 Err(error) if self.0.group(&name).await.is_some() => error,
                 outcome => return outcome.map(first),
@@ -582,16 +605,17 @@ impl Groups {
         options: &SubscribeOptions,
     ) -> Result<(), GroupError> {
         let name = &ticket.database;
-        let is_obstacle = |group: Group| {
+        let group = self.0.group(name).await;
+        let is_obstacle = |group: &Group| {
             let may_move = options.leave_group && group.database().1 == ticket.generation;
             group.is_subscribed() && !group.is_of(ticket) && !may_move
         };
-        if self.0.group(name).await.is_some_and(is_obstacle) {
+        if group.as_ref().is_some_and(is_obstacle) {
             return Err(GroupError::OtherGroup(name.clone()));
         }
         self.resolve_clash(name, ticket.generation, right_of(ticket), options.merge)
-            .await
-            .map(drop)
+            .await?;
+        ticket.check_default(group.as_ref(), options.merge)
     }
 
     /// Decides whether the node's own database of that name is merged or removed; `None` if there is no clash.

@@ -100,10 +100,12 @@ async fn ask_until_response(
 }
 
 async fn ask_once(node: &Node, writer: &Redeemer) -> Result<Response, StreamError> {
-    match ask(node, writer.peer, GroupProtocol::V2, &writer.request).await {
-        Err(StreamError::Unsupported(_)) => {
-            ask(node, writer.peer, GroupProtocol::V1, &writer.request).await
+    let mut response = Err(StreamError::Unreachable);
+    for protocol in GroupProtocol::ALL {
+        response = ask(node, writer.peer, protocol, &writer.request).await;
+        if !matches!(response, Err(StreamError::Unsupported(_))) {
+            break;
         }
-        response => response,
     }
+    response
 }

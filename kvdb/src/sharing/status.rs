@@ -41,7 +41,7 @@ pub struct Subscription {
     pub refused: u64,
     /// A problem that needs the user's action, with its remedy.
     pub obstacle: Option<Obstacle>,
-    /// The only node that may change the group or purge; `None` if every writer may.
+    /// The only node that may change the group or purge; `None` if release 0.8.0 or earlier founded it without an owner.
     pub owner: Option<PeerId>,
     /// This node, unless it was removed, and the others.
     pub subscribers: Vec<Subscriber>,

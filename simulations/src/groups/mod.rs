@@ -20,6 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crdt::testing::FakeVerifier;
 use crdt::{DatabaseId, ReplicaState, Store as _, VersionVector, View as _};
 use kvdb_proto::PeerId;
+use kvdb_proto::internal::admission::InvitationId;
 use kvdb_proto::internal::{GroupRules, Subscribers};
 use kvdb_proto::replication::access::Policy;
 use kvdb_proto::replication::machine::Output;
@@ -72,6 +73,7 @@ pub(crate) struct Groups {
     rates: Vec<operations::OperationRate>,
     nodes: BTreeMap<NodeId, Subscriber>,
     tickets: Vec<tickets::TicketAudit>,
+    uses: BTreeMap<InvitationId, tickets::UsesAudit>,
     /// No request is lost.
     is_calm: bool,
     /// What every move does with its extra blocks, if a story has decided that.
@@ -352,11 +354,14 @@ impl World {
         let me = self.peer_of(id)?;
         let request = Request::decode(request.encode())?;
         let response = self.update_group(other, |group, host| match group {
-            Some(group) => group.respond(me, GroupProtocol::V2, &request, host),
+            Some(group) => group.respond(me, GroupProtocol::V3, &request, host),
             None => request.refusal(),
         })?;
         if matches!(response, Response::Admitted(..)) {
             self.audit_admission(other, &me);
+        }
+        if let Request::Redeem(_, proof) = &request {
+            self.audit_uses(proof.id, id, &response);
         }
         self.count("roster_calls");
         *self.counters.entry("roster_bytes").or_default() +=

@@ -8,9 +8,11 @@ use kvdb_proto::engine::machine::Work;
 use kvdb_proto::health::Reason;
 use kvdb_sharing::{
     Departure, DepartureStep, Group, Redeemer, Response, Right, Ticket, TicketAdmission,
+    TicketTerms,
 };
 
 use super::TICK;
+use super::tickets::UsesAudit;
 use crate::fleet::FleetObservation;
 use crate::node::Sender;
 use crate::observe::{NodeId, Observation};
@@ -25,11 +27,14 @@ const ADVICE_TICKS: u32 = 10;
 pub(crate) enum Operation {
     /// A put at any node that admits it. The workload's clients gather at the writers.
     Write,
+    /// Issues a ticket for one or two nodes, or as release 0.8.0 did.
     Share(Right),
     /// Revokes the latest ticket of any node.
     Revoke,
     /// With a recent ticket, and with or without `--merge`.
     Subscribe,
+    /// Presents a recent ticket to its issuer, whatever the node's right, and loses the response.
+    Present,
     /// Founds a new group from the node's copy. With this operation, a ticket of another group moves a node there.
     Found,
     /// Acts as the owner of another node's group. With this operation, half of the groups are owned.
@@ -65,6 +70,7 @@ impl Operation {
             "share" => Self::Share(Right::Write),
             "share-read-only" => Self::Share(Right::Read),
             "subscribe" => Self::Subscribe,
+            "present" => Self::Present,
             "found" => Self::Found,
             "usurp" => Self::Usurp,
             "revoke" => Self::Revoke,
@@ -169,17 +175,30 @@ impl World {
         Some(())
     }
 
+    /// Issues a ticket for one node.
     pub(super) fn issue_ticket(&mut self, id: NodeId, right: Right) -> Option<Ticket> {
+        self.issue_ticket_for(id, right, Some(1))
+    }
+
+    /// Without `uses`, the node acts as release 0.8.0.
+    fn issue_ticket_for(&mut self, id: NodeId, right: Right, uses: Option<u32>) -> Option<Ticket> {
         let secret = InvitationSecret(self.random.id());
-        let ttl = Time::secs(self.random.between(2, 30)).duration();
+        let terms = TicketTerms {
+            right,
+            ttl: Time::secs(self.random.between(2, 30)).duration(),
+            uses: uses.unwrap_or(1),
+        };
         let addresses = [self.nodes.get(id)?.address.clone()];
-        self.update_group(id, |group, host| {
-            group
-                .as_mut()?
-                .tickets()
-                .issue(secret, right, ttl, &addresses, host)
-                .ok()
-        })?
+        let ticket = self.update_group(id, |group, host| {
+            let group = group.as_mut()?;
+            match uses {
+                Some(_) => group.tickets().issue(secret, terms, &addresses, host).ok(),
+                None => group.issue_as_0_8_0(secret, terms, &addresses, host).ok(),
+            }
+        })??;
+        let audit = uses.map(|it| (ticket.id(), UsesAudit::new(it)));
+        self.groups.uses.extend(audit);
+        Some(ticket)
     }
 
     /// `None` unless the node has an open copy for the group.
@@ -197,12 +216,14 @@ impl World {
         Some(match operation {
             Operation::Write => self.write_shared(id)?,
             Operation::Share(right) => {
-                let ticket = self.issue_ticket(id, right)?;
+                let uses = *self.random.pick(&[Some(1), Some(2), None, None])?;
+                let ticket = self.issue_ticket_for(id, right, uses)?;
                 self.publish_ticket(id, ticket);
                 "group_shared"
             }
             Operation::Revoke => self.revoke_last_ticket(id).map(|()| "group_revoked")?,
             Operation::Subscribe => self.redeem_ticket(id)?,
+            Operation::Present => self.present_ticket(id)?,
             Operation::Found => self.found_new_group(id).map(|()| "group_founding")?,
             Operation::Usurp => self.usurp(id).map(|()| "group_usurped")?,
             Operation::Pause => {
@@ -302,6 +323,18 @@ impl World {
         // A stranger has values of its own, so it can subscribe only with `--merge`.
         let merge = self.groups.group(id).is_none() || self.random.below(4) == 0;
         self.redeem(id, &ticket, merge)
+    }
+
+    fn present_ticket(&mut self, id: NodeId) -> Option<&'static str> {
+        let age = self.random.index(3);
+        let ticket = self.groups.tickets.iter().rev().nth(age)?.ticket.clone();
+        let issuer = self.node_of(&ticket.issuer).filter(|it| *it != id)?;
+        let redeemers = Redeemer::all(&ticket, &self.peer_of(id)?);
+        let before = self.groups.group(issuer)?.roster().clone();
+        if let Response::Admitted(..) = self.ask_group(id, issuer, &redeemers.first()?.request)? {
+            self.audit_redeemed(issuer, &before, &ticket);
+        }
+        Some("group_ticket_presented")
     }
 
     pub(super) fn redeem(

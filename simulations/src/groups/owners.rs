@@ -29,7 +29,11 @@ impl World {
         let secret = InvitationSecret(self.random.id());
         let kind = self.random.below(4);
         self.update_group(id, |_, host| match kind {
-            0 => drop(forged.tickets().issue_to(peer, secret, Right::Write, host)),
+            0 => drop(
+                forged
+                    .tickets()
+                    .issue_to(peer, None, secret, Right::Write, host),
+            ),
             1 => forged.tickets().void_all(host),
             2 => drop(forged.restrict(peer, Right::Read, host)),
             _ => drop(forged.restrict(peer, Right::Removed, host)),

@@ -1,13 +1,31 @@
-//! Checks that no writer redeems a ticket that it knows to be void.
+//! Checks that no writer redeems a ticket that it knows to be void, and that a ticket admits exactly as many nodes as it has uses.
 
 use std::collections::BTreeSet;
 
-use kvdb_sharing::{Roster, Ticket};
+use kvdb_proto::internal::admission::InvitationId;
+use kvdb_sharing::{Response, Roster, Ticket, TicketRefusal};
 
 use crate::observe::NodeId;
 use crate::world::World;
 
 const VOID: &str = "a void ticket admits nobody";
+const USES: &str = "a ticket admits as many nodes as it has uses";
+
+/// The uses of a ticket. Unlike its issuer's record, this survives a restore.
+#[derive(Debug)]
+pub(super) struct UsesAudit {
+    limit: usize,
+    admitted: BTreeSet<NodeId>,
+}
+
+impl UsesAudit {
+    pub(super) fn new(limit: u32) -> Self {
+        Self {
+            limit: limit as usize,
+            admitted: BTreeSet::new(),
+        }
+    }
+}
 
 #[derive(Debug)]
 pub(super) struct TicketAudit {
@@ -43,6 +61,30 @@ impl World {
         })??;
         self.groups.tickets.last_mut()?.revoked_at.insert(id);
         Some(())
+    }
+
+    /// Runs when an issuer has responded to a ticket, even if the response is then lost.
+    pub(super) fn audit_uses(&mut self, ticket: InvitationId, bearer: NodeId, response: &Response) {
+        let is_used = *response == Response::Refused(TicketRefusal::Used);
+        let Some(UsesAudit { limit, admitted }) = self.groups.uses.get_mut(&ticket) else {
+            if is_used {
+                self.fail_group(USES, "a ticket of release 0.8.0 counts as used");
+            }
+            return;
+        };
+        let has_used = admitted.contains(&bearer);
+        let has_use = has_used || admitted.len() < *limit;
+        let what = format!("n{bearer}, with a ticket for {limit} that has admitted {admitted:?},");
+        match response {
+            Response::Admitted(..) if !has_use => {
+                self.fail_group(USES, &format!("{what} is admitted"));
+            }
+            Response::Admitted(..) if has_used => self.count("group_ticket_used_again"),
+            Response::Admitted(..) => _ = admitted.insert(bearer),
+            _ if is_used && has_use => self.fail_group(USES, &format!("{what} is refused")),
+            _ if is_used => self.count("group_used_ticket_refused"),
+            _ => {}
+        }
     }
 
     /// `before` is the writer's roster when it received the ticket.

@@ -24,7 +24,7 @@ built_in! {
     "settlements" "stranded-attempts" "one-plain-attempt" "purge-late" "purge-trash" "voters" "voters-duel" "voters-joint" "voters-zones" "fleet-wiped" "agreement-five" "agreement-far"
     "quorum-recency" "quorum-changes" "quorum-two-winners" "quorum-lease" "quorum-read-lease" "quorum-raise" "quorum-joiner" "failover-decider"
     "groups" "groups-readers" "groups-key" "groups-removals" "groups-large" "groups-space" "spread" "large-blocks" "large-blocks-fleet"
-    "groups-hub" "groups-renewals" "groups-revocation" "groups-moves" "groups-late-move"
+    "groups-hub" "groups-renewals" "groups-revocation" "groups-moves" "groups-late-move" "groups-tickets"
     "fleet-large" "mesh" "growth" "growth-override" "mixed" "mixed-calm"
     "c06" "c08" "c10" "d01" "d02" "d05" "d06" "d13"
     "d14" "d18" "d19" "d20" "d22" "g05" "g06" "m01"

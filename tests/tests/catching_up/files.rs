@@ -28,10 +28,10 @@ fn file_reaches_each_peer_once_and_its_space_returns_after_its_removal() {
     for peer in &mut peers {
         peer.start("peer");
     }
-    let ticket = peers[0].run("share default");
+    let ticket = peers[0].run("share default --uses 3");
     peers[0].run("put /met 1");
     for peer in &peers[1..] {
-        peer.run(&format!("subscribe {ticket}"));
+        peer.run(&format!("subscribe {ticket} --merge"));
         peer.wait_equal(&peers[0]);
     }
 

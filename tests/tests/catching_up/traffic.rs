@@ -186,7 +186,7 @@ fn move_to_a_new_group_costs_under_one_percent_of_the_database() {
         peer.start("peer");
         peer
     });
-    second.run(&format!("subscribe {}", first.run("share default")));
+    second.run(&format!("subscribe {} --merge", first.run("share default")));
     first.import(keys("/k", 0..COUNT), BYTES);
     second.wait_equal(&first);
     for (flag, own_keys) in [("", 0), ("--merge", 10), ("--set-aside", 10)] {

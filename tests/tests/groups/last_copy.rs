@@ -19,14 +19,14 @@ pub(super) fn back_up(node: &Node) {
     ok(node, &format!("backup {}", node.path("backup").display()));
 }
 
-fn restore(node: &mut Node) {
+pub(super) fn restore(node: &mut Node) {
     node.stop();
     fs::remove_dir_all(node.path("data")).unwrap();
     ok(node, "restore backup data --keep-identity");
     start(node);
 }
 
-/// Two writers that have the key `1`.
+/// Two writers that have the key `1`. With tickets, the first is the owner.
 fn pair(has_tickets: bool) -> [Node; 2] {
     let [mut a, mut b] = if has_tickets {
         named(["a", "b"])
@@ -54,15 +54,15 @@ fn assert_stays(node: &Node) {
 #[test]
 fn writer_does_not_rely_on_a_peer_without_its_disk() {
     for has_tickets in [true, false] {
-        let [a, mut b] = pair(has_tickets);
-        lose_disk(&mut b);
-        assert_stays(&a);
-        assert_eq!(keys(&a), "1");
+        let [mut owner, leaver] = pair(has_tickets);
+        lose_disk(&mut owner);
+        assert_stays(&leaver);
+        assert_eq!(keys(&leaver), "1");
         if has_tickets {
-            wait_seen(&a, &b, |subscriber| {
+            wait_seen(&leaver, &owner, |subscriber| {
                 subscriber["state"] == "unavailable" && subscriber["lacks_blocks"].is_null()
             });
-            fails(&b, "wait --wait 1h", 3, "cannot open");
+            fails(&owner, "wait --wait 1h", 3, "cannot open");
         }
     }
 }
@@ -70,18 +70,18 @@ fn writer_does_not_rely_on_a_peer_without_its_disk() {
 #[test]
 fn paused_writer_asks_again_before_it_leaves() {
     for has_tickets in [true, false] {
-        let [a, mut b] = pair(has_tickets);
-        back_up(&b);
-        ok(&a, "put /2 x --require 2 --deadline 1m");
-        ok(&a, "pause notes");
-        restore(&mut b);
-        assert_stays(&a);
-        assert_eq!([keys(&a), keys(&b)], ["1 2", "1"]);
-        subscribe(&a, "notes");
-        ok(&a, "put /3 x --require 2 --deadline 1m");
-        ok(&a, "pause notes");
-        ok(&a, "unsubscribe notes");
-        assert_eq!(keys(&b), "1 2 3");
+        let [mut owner, leaver] = pair(has_tickets);
+        back_up(&owner);
+        ok(&leaver, "put /2 x --require 2 --deadline 1m");
+        ok(&leaver, "pause notes");
+        restore(&mut owner);
+        assert_stays(&leaver);
+        assert_eq!([keys(&leaver), keys(&owner)], ["1 2", "1"]);
+        subscribe(&leaver, "notes");
+        ok(&leaver, "put /3 x --require 2 --deadline 1m");
+        ok(&leaver, "pause notes");
+        ok(&leaver, "unsubscribe notes");
+        assert_eq!(keys(&owner), "1 2 3");
     }
 }
 

@@ -4,7 +4,16 @@ use super::*;
 
 /// The writers `a`, `b` and `x`, and a reader, all stopped and with the key `1`.
 fn stopped_group() -> [Node; 4] {
+    form_and_stop(peers(["a", "b", "x", "reader"]))
+}
+
+fn stopped_group_without_owner() -> [Node; 4] {
     let mut nodes = peers(["a", "b", "x", "reader"]);
+    ownerless::found(&mut nodes[0], "notes");
+    form_and_stop(nodes)
+}
+
+fn form_and_stop(mut nodes: [Node; 4]) -> [Node; 4] {
     let [a, b, x, reader] = &nodes;
     form(&[a, b, x]);
     subscribe(reader, &ok(a, "share notes --read-only"));
@@ -74,7 +83,7 @@ fn new_ticket_sets_refused_writes_aside_wherever_they_are() {
     wait_advice(&reader, "refused_writes", "start b");
     start(&mut x);
     wait_advice(&x, "removed", "last copy");
-    let ticket = ok(&a, "share notes");
+    let ticket = ok(&a, "share notes --uses 2");
     subscribe(&x, &ticket);
     assert!(salvaged(&x).contains("/refused"));
     ok(&x, "put /2 x");
@@ -165,7 +174,7 @@ fn purge_behind_a_reader_says_that_two_writers_must_meet() {
 
 #[test]
 fn readmission_does_not_cancel_a_removal_that_it_has_not_seen() {
-    let [mut a, mut b, mut x, _] = stopped_group();
+    let [mut a, mut b, mut x, _] = stopped_group_without_owner();
     start(&mut a);
     ok(&a, "subscribers notes --remove x");
     start(&mut x);
@@ -187,7 +196,7 @@ fn readmission_does_not_cancel_a_removal_that_it_has_not_seen() {
 
 #[test]
 fn writer_reports_a_removal_that_only_a_reader_had_heard_of() {
-    let [mut a, mut b, _, mut reader] = stopped_group();
+    let [mut a, mut b, _, mut reader] = stopped_group_without_owner();
     start(&mut reader);
     start(&mut a);
     ok(&a, "subscribers notes --remove x");
@@ -210,6 +219,7 @@ fn writer_reports_a_removal_that_only_a_reader_had_heard_of() {
 #[test]
 fn writer_stays_in_an_empty_database_until_another_has_heard_of_its_change() {
     let [mut a, mut b, mut x] = peers(["a", "b", "x"]);
+    ownerless::found(&mut a, "notes");
     form(&[&a, &b, &x]);
     b.stop();
     a.stop();

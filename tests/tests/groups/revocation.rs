@@ -1,4 +1,4 @@
-//! A revocation that only one of a ticket's writers knows.
+//! A revocation that only one of the writers in a ticket of release 0.8.0 knows.
 
 use std::time::Duration;
 
@@ -6,9 +6,10 @@ use super::*;
 
 #[test]
 fn revoked_ticket_admits_nobody_although_its_issuer_is_slower_than_a_writer_that_missed_it() {
-    let [a, mut b, c] = peers(["a", "b", "c"]);
+    let [mut a, mut b, c] = peers(["a", "b", "c"]);
+    ownerless::found(&mut a, "notes");
     form(&[&a, &b]);
-    let ticket = ok(&a, "share notes");
+    let ticket = ownerless::ticket(&mut a, "notes", Right::Write);
     b.stop();
     ok(&a, &format!("tickets notes --revoke {ticket}"));
     a.freeze();

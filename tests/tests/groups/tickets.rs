@@ -3,23 +3,20 @@
 use super::*;
 
 #[test]
-fn another_writer_redeems_a_ticket_until_it_is_revoked() {
+fn another_writer_redeems_a_ticket_of_0_8_0_until_it_is_revoked() {
     let [mut a, mut b, c, d] = peers(["a", "b", "c", "d"]);
+    ownerless::found(&mut a, "notes");
     form(&[&a, &b]);
     ok(&a, "put /1 x --require 2 --deadline 1m");
     // The named writer never hears of the ticket.
     b.kill();
-    let (_, ticket, note) = run_with(&a, "share notes --read-only", "");
-    assert!(
-        note.contains("only on this machine") && note.contains("the other writer"),
-        "{note}"
-    );
+    let ticket = ownerless::ticket(&mut a, "notes", Right::Read);
     a.kill();
     fails(
         &c,
         &format!("subscribe {ticket} --timeout 1s"),
         3,
-        "tries for a few more seconds",
+        "the other writer that it names",
     );
     start(&mut b);
     subscribe(&c, &ticket);
@@ -164,13 +161,134 @@ fn purge_names_a_subscriber_that_this_node_has_never_met() {
     let [mut a, b, mut c] = peers(["a", "b", "c"]);
     form(&[&a, &b]);
     ok(&a, "put /1 x --require 2 --deadline 1m");
-    let ticket = ok(&a, "share notes");
     let id = c.peer_id();
+    c.stop();
+    let ticket = ok(&a, &format!("share notes --peer {id}"));
     a.stop();
+    start(&mut c);
     subscribe(&c, &ticket);
     c.stop();
     start(&mut a);
     wait_synced(&[&a, &b]);
     let (code, report, _) = run_with(&a, "purge /1", "");
     assert!(code == 3 && report.contains(&id), "{code} {report}");
+}
+
+#[test]
+fn new_ticket_of_a_group_without_an_owner_needs_its_issuer_and_admits_one_node() {
+    let [mut a, b, c, d] = peers(["a", "b", "c", "d"]);
+    ownerless::found(&mut a, "notes");
+    form(&[&a, &b]);
+    let ticket = ok(&a, "share notes --owned");
+    assert!(subscription(&a)["owner"].is_null());
+    a.stop();
+    fails(
+        &c,
+        &format!("subscribe {ticket}"),
+        3,
+        "cannot reach the ticket's issuer at",
+    );
+    start(&mut a);
+    subscribe(&c, &ticket);
+    fails(&d, &format!("subscribe {ticket}"), 2, "already used");
+    subscribe(&d, &ok(&b, "share notes"));
+}
+
+#[test]
+fn owner_that_cannot_be_dialled_admits_a_server_that_starts_later() {
+    let [mut owner, mut server] = peers(["owner", "server"]);
+    let address = format!(
+        "{}/p2p/{}",
+        harness::loopback(server.peer),
+        server.peer_id()
+    );
+    server.stop();
+    owner.stop();
+    let unused = harness::loopback(harness::free_port());
+    start(owner.set("KVDB_P2P_ADVERTISE", unused));
+    let (host, id) = address.split_once("/tcp/").unwrap();
+    let without_port = format!("{host}/p2p/{}", id.rsplit('/').next().unwrap());
+    fails(
+        &owner,
+        &format!("share notes --peer {without_port}"),
+        2,
+        "cannot be dialled",
+    );
+    fails(
+        &owner,
+        &format!("share notes --peer {host}"),
+        2,
+        "invalid peer id",
+    );
+    let ticket = ok(&owner, &format!("share notes --peer {address}"));
+    ok(&owner, "put /1 x");
+    owner.kill();
+    start(&mut owner);
+    start(&mut server);
+    subscribe(&server, &ticket);
+    assert_eq!(keys(&server), "1");
+    assert_eq!(subscription(&server)["owner"], owner.peer_id());
+}
+
+#[test]
+fn ticket_takes_over_default_only_with_merge() {
+    let [friend, writer, reader] = peers(["friend", "writer", "reader"]);
+    ok(&friend, "put /theirs x --db default");
+    for (node, line) in [
+        (&writer, "share default"),
+        (&reader, "share default --read-only"),
+    ] {
+        let ticket = ok(&friend, line);
+        let unasked = format!("subscribe {ticket}");
+        fails(node, &unasked, 2, "`--merge`");
+        assert_eq!(ok(node, "ls --db default"), "");
+        assert!(ok(&friend, "tickets default").ends_with("uses_left=1"));
+        subscribe(node, &format!("{ticket} --merge"));
+        assert_eq!(ok(node, "ls --db default"), "/theirs");
+        subscribe(node, &ticket);
+        ok(node, "unsubscribe default");
+        fails(
+            node,
+            &unasked,
+            2,
+            "every write that names no other database",
+        );
+    }
+    let ticket = ok(
+        &friend,
+        &format!("share default --peer {}", reader.peer_id()),
+    );
+    fails(&reader, &format!("subscribe {ticket}"), 2, "`--merge`");
+    ok(&reader, "db create default");
+    ok(&reader, "put /own x --db default");
+    fails(
+        &reader,
+        &format!("subscribe {ticket} --merge"),
+        2,
+        "may only read",
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn library_founds_an_owned_group_counts_uses_and_guards_default() {
+    use hoarder::group::{ShareOptions, SubscribeOptions, TicketRefusal};
+
+    let open = async || Kvdb::temporary().sharing().open().await.unwrap();
+    let nodes = [open().await, open().await, open().await];
+    let [owner, first, second] = nodes.each_ref().map(|it| it.groups().unwrap());
+    let name = "default".parse().unwrap();
+    let ticket = owner.share(&name, ShareOptions::default()).await.unwrap();
+    assert_eq!(ticket.owner(), Some(nodes[0].node().peer_id()));
+    let text = ticket.reveal();
+    let mut options = SubscribeOptions::default();
+    let refused = first.subscribe(&text, options.clone()).await;
+    assert_eq!(refused, Err(GroupError::TakesDefault));
+    options.merge = true;
+    first.subscribe(&text, options.clone()).await.unwrap();
+    let refused = second.subscribe(&text, options).await;
+    assert_eq!(refused, Err(TicketRefusal::Used.into()));
+    assert_eq!(owner.tickets(&name).await.unwrap()[0].uses_left, Some(0));
+    for node in nodes {
+        node.close().await.unwrap();
+    }
 }

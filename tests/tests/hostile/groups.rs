@@ -105,7 +105,7 @@ async fn malformed_requests_get_no_response() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stranger_learns_nothing_and_changes_nothing() {
-    let shared = SharedArena::new();
+    let shared = SharedArena::without_owner();
     let arena = &shared.arena;
     let witness = shared.subscriber(&shared.read_ticket).await;
     let before = roster_of_victim(&witness).await;
@@ -136,7 +136,7 @@ async fn stranger_learns_nothing_and_changes_nothing() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn reader_changes_nothing_by_requests_or_responses() {
-    let shared = SharedArena::new();
+    let shared = SharedArena::without_owner();
     let reader = shared.subscriber(&shared.read_ticket).await;
     let before = roster_of_victim(&reader).await;
     shared.arena.withstand("a reader", 64, async {
@@ -210,7 +210,7 @@ async fn reader_cannot_write_by_packed_blocks_pieces_or_rows() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn writer_with_the_largest_counters_can_be_removed_after_a_restart() {
-    let mut shared = SharedArena::new();
+    let mut shared = SharedArena::without_owner();
     let honest_writers = rights(&shared.arena.victim);
     let writer = shared.subscriber(&shared.write_ticket).await;
     let me = writer.identity.id();

@@ -96,7 +96,10 @@ fn newcomers_meet_at_a_dedicated_relay_that_other_groups_do_not_learn() {
     command.args(["relay", "--listen", "127.0.0.1:0", "--data-dir"]);
     let mut relay = Process::piped(command.arg(directory.path()));
     let address = relay.read_line().unwrap();
-    let [mut issuer, mut a, mut b, outsider] = peers();
+    let [mut issuer, mut a, mut b, mut outsider] = peers();
+    // Without owners, the tickets of `a` show which relays it passes on.
+    crate::ownerless::found(&mut issuer, "notes");
+    crate::ownerless::found(&mut outsider, "work");
     issuer.set("KVDB_P2P_RELAY_ADDRESS", &address);
     for node in [&mut issuer, &mut a, &mut b] {
         hide(node);

@@ -9,7 +9,7 @@ use super::{NOTES, assert_group, peers, run, start, subscribe};
 
 const DAY_MS: i64 = 86_400_000;
 
-fn named(name: &str) -> Node {
+pub(super) fn named(name: &str) -> Node {
     let mut node = Node::new(program());
     node.args = vec!["--name".into(), name.into()];
     start(&mut node);
@@ -182,9 +182,11 @@ fn peer_keeps_its_name_until_it_gets_another() {
 
 #[test]
 fn ticket_is_found_in_a_quoted_message() {
-    let [a, b] = peers();
-    for (database, options) in [("notes", ""), ("photos", " --owned")] {
-        let ticket = run(&a, &format!("share {database}{options}"));
+    let [mut a, b] = peers();
+    // The tickets of a group without an owner have another prefix.
+    crate::ownerless::found(&mut a, "photos");
+    for database in ["notes", "photos"] {
+        let ticket = run(&a, &format!("share {database}"));
         let (head, tail) = ticket[1..].split_at(70);
         let message = format!("> Here it is: \"K{head}\n> {tail}\".\n> See you\n");
         let done = output(&mut b.cli(&["subscribe", "-", "--timeout", "2m"]), message);

@@ -4,7 +4,7 @@ use std::fs;
 
 use harness::{Node, output, wait_for};
 
-use super::trash::{fails, lost, pair};
+use super::trash::{fails, lost, pair, wait_purged};
 use super::{assert_group, assert_removed, peers, run, start, subscribe, subscription};
 
 fn keys(node: &Node) -> String {
@@ -21,12 +21,12 @@ pub(super) fn short_id(node: &Node) -> String {
     id[id.len() - 8..].to_owned()
 }
 
-/// The thief `x` has removed `a` and deleted both keys. `p` has taken that and written `/later`, whereas `a` has only heard of its removal.
+/// The stolen owner `x` has removed `a` and deleted both keys. `p` has taken that and written `/later`, whereas `a` has only heard of its removal.
 fn takeover() -> [Node; 3] {
     let [mut a, p, x] = peers();
-    let ticket = run(&a, "share notes");
+    let ticket = run(&x, "share notes --uses 2");
     subscribe(&p, &ticket);
-    subscribe(&x, &ticket);
+    subscribe(&a, &ticket);
     for key in ["/1", "/2"] {
         run(&a, &format!("put {key} note --require 3 --deadline 1m"));
     }
@@ -96,7 +96,7 @@ fn old_groups_purge_erases_no_trash_in_the_new_group() {
 #[test]
 fn reader_founds_a_group_once_the_only_writer_is_gone() {
     let [mut a, first, second] = peers();
-    let ticket = run(&a, "share notes --read-only");
+    let ticket = run(&a, "share notes --read-only --uses 2");
     run(&a, "put /1 note");
     subscribe(&first, &ticket);
     subscribe(&second, &ticket);
@@ -135,7 +135,7 @@ fn paused_founder_is_told_to_resume() {
 #[test]
 fn writes_that_the_other_group_would_accept_cannot_be_set_aside() {
     let [a, b, c] = peers();
-    let ticket = run(&a, "share notes");
+    let ticket = run(&a, "share notes --uses 2");
     subscribe(&b, &ticket);
     subscribe(&c, &ticket);
     let new = run(&b, "share notes --new-group");
@@ -163,10 +163,6 @@ fn earlier_purges_spare_what_only_the_other_side_of_a_merge_had() {
         run(node, &format!("rm {key}"));
     }
     subscribe(&b, &format!("{ticket} --merge"));
-    let wait_purged = |node: &Node| {
-        let mut status = node.cli(&["purge", "--status", "--db=notes"]);
-        wait_for("the purge", || output(&mut status, "").status.success());
-    };
     wait_purged(&b);
     b.stop();
     start(&mut b);

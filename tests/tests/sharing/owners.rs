@@ -2,13 +2,15 @@
 
 use harness::{Node, output, stdout, wait_for};
 
+use super::laptops::named;
 use super::trash::{fails, lost};
 use super::{assert_group, assert_removed, peers, run, start, subscribe, subscription};
 
 /// The owner and two other writers.
 fn owned_group() -> [Node; 3] {
-    let [owner, b, c] = peers();
-    let ticket = run(&owner, "share notes --owned");
+    let owner = named("desktop");
+    let [b, c] = peers();
+    let ticket = run(&owner, "share notes --uses 2");
     subscribe(&b, &ticket);
     subscribe(&c, &ticket);
     assert_group(&[&owner, &b, &c], &[]);
@@ -20,6 +22,7 @@ fn other_writers_write_but_do_not_govern() {
     let [owner, b, c] = owned_group();
     assert_eq!(subscription(&b)["owner"], owner.peer_id());
     run(&b, "put /k x");
+    let who = format!("only the owner, desktop ({})", owner.peer_id());
     for line in [
         "share notes".to_owned(),
         format!("share notes --peer {}", c.peer_id()),
@@ -33,7 +36,7 @@ fn other_writers_write_but_do_not_govern() {
     ] {
         let refusal = fails(&b, &line, 2);
         assert!(
-            refusal.contains("only the owner") && refusal.contains("--new-group"),
+            refusal.contains(&who) && refusal.contains("--new-group"),
             "{refusal}"
         );
     }
@@ -92,12 +95,13 @@ fn restored_owner_gets_its_later_changes_back() {
 }
 
 #[test]
-fn first_share_mentions_the_owner_and_a_new_group_changes_it() {
+fn founder_is_the_owner_and_a_new_group_changes_it() {
     let [a, b] = peers();
-    assert!(fails(&a, "share notes", 0).contains("--owned"));
-    assert!(!fails(&a, "share notes", 0).contains("--owned"));
+    assert!(fails(&a, "share notes", 0).contains("owns the group"));
+    assert!(!fails(&a, "share notes", 0).contains("owns the group"));
     subscribe(&b, &run(&a, "share notes"));
-    let ticket = run(&b, "share notes --new-group --owned");
+    assert_eq!(subscription(&b)["owner"], a.peer_id());
+    let ticket = run(&b, "share notes --new-group");
     subscribe(&a, &format!("{ticket} --leave-group"));
     assert_eq!(subscription(&a)["owner"], b.peer_id());
     assert_group(&[&a, &b], &[]);

@@ -9,7 +9,8 @@ use super::{assert_group, assert_removed, peers, run, start, subscribe};
 
 #[test]
 fn removal_names_the_admitted_nodes_and_the_other_databases() {
-    let [a, x, y, z] = peers();
+    let [mut a, x, y, z] = peers();
+    crate::ownerless::found(&mut a, "notes");
     subscribe(&x, &run(&a, "share notes"));
     subscribe(&x, &run(&a, "share budget"));
     run(&a, "share diary");

@@ -7,7 +7,8 @@ use super::{assert_group, peers, run, start, subscribe, subscription};
 #[test]
 fn writers_that_each_believe_the_other_has_left_meet_again() {
     let [mut hub, mut a, mut b] = peers();
-    let ticket = run(&hub, "share notes");
+    crate::ownerless::found(&mut hub, "notes");
+    let ticket = run(&hub, "share notes --uses 2");
     subscribe(&a, &ticket);
     subscribe(&b, &ticket);
     assert_group(&[&hub, &a, &b], &[]);

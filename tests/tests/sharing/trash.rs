@@ -30,6 +30,17 @@ pub(super) fn fails(node: &Node, line: &str, code: i32) -> String {
     message
 }
 
+/// Waits until a subscriber has purged its own copy. Only the owner knows the states of the others.
+#[track_caller]
+pub(super) fn wait_purged(node: &Node) {
+    let done = format!("{} done", node.peer_id());
+    let mut command = node.cli(&["purge", "--status", "--db", "notes"]);
+    wait_for("the purge", || {
+        let states = String::from_utf8(output(&mut command, "").stdout).unwrap();
+        states.contains(&done).then_some(()).ok_or(states)
+    });
+}
+
 pub(super) fn discard_history(node: &Node) {
     wait_for("an empty history", || {
         run(node, "compact --min-age-seconds 0 --max-bytes 0 --alone");
@@ -144,14 +155,14 @@ fn purge_erases_every_trash_and_a_later_catch_up_keeps_newer_entries() {
     start(&mut b);
     wait_for("the catch-up", || run(&b, "ls").is_empty());
     run(&b, "wait --wait 1m");
-    run(&b, "purge --status --wait 1m");
+    wait_purged(&b);
     run(&b, "undo -r / --since 1h");
     assert_eq!(run(&b, "ls --values"), "/missed\t2\n/newer\t1");
 }
 
 #[test]
 fn peer_that_is_killed_and_restored_purges_again() {
-    let [mut a, b] = pair();
+    let [b, mut a] = pair();
     run(&a, "put /secret old --require 2 --deadline 1m");
     stdout(a.cli(&["backup"]).arg(a.path("backup")));
     run(&b, "purge /secret --wait 1m");
@@ -160,10 +171,7 @@ fn peer_that_is_killed_and_restored_purges_again() {
     let directories = [a.path("backup"), a.path("data")];
     stdout(a.cli(&["restore", "--keep-identity"]).args(directories));
     start(&mut a);
-    wait_for("the purge", || {
-        let mut status = a.cli(&["purge", "--status", "--db", "notes"]);
-        output(&mut status, "").status.success()
-    });
+    wait_purged(&a);
     assert_eq!(lost(&a, "/"), []);
     fails(&a, "undo /secret", 1);
 }

@@ -76,7 +76,7 @@ enum Delivery {
 fn delete_on_one_peer_and_undo_on_another(count: u64, delivery: Delivery) {
     let mut nodes = peers::<3>();
     let [a, b, c] = &mut nodes;
-    let ticket = run(a, "share notes");
+    let ticket = run(a, "share notes --uses 2");
     subscribe(b, &ticket);
     subscribe(c, &ticket);
     let expected = values(count);

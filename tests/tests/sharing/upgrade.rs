@@ -70,48 +70,99 @@ fn writes_flow_and_an_old_ticket_admits_after_each_step() {
     }
 }
 
-/// Checks that `present` acts on a revocation and a voucher that `absent` signed before it stopped. The bearer becomes a reader.
-fn stand_in(present: &Node, absent: &mut Node, bearer: &Node) {
+/// Checks that `present` acts on a revocation that `absent` signed before it stopped.
+fn assert_honours_revocation(present: &Node, absent: &mut Node, bearer: &Node) {
     let lists_write_ticket = || run(present, "tickets notes").contains("right=write");
     let revoked = run(present, "share notes");
     assert!(lists_write_ticket());
     run(absent, &format!("tickets notes --revoke {revoked}"));
     wait_for("the revocation", || !lists_write_ticket());
-    let valid = run(absent, "share notes --read-only");
     absent.stop();
-    assert_revoked(bearer, &revoked);
-    subscribe(bearer, &valid);
+    assert_refused(bearer, &revoked, "was revoked");
     start(absent);
 }
 
 #[track_caller]
-fn assert_revoked(bearer: &Node, ticket: &str) {
+fn assert_refused(bearer: &Node, ticket: &str, reason: &str) {
     let refused = output(&mut bearer.cli(&["subscribe", ticket]), "");
+    let error = String::from_utf8_lossy(&refused.stderr);
     assert!(
-        format!("{refused:?}").contains("was revoked"),
+        refused.status.code() == Some(2) && error.contains(reason),
         "{refused:?}"
     );
 }
 
 #[test]
 #[ignore = "needs the binary of a release"]
-fn old_and_new_writers_honour_each_others_vouchers_and_revocations() {
+fn old_and_new_writers_honour_vouchers_and_revocations() {
     let mut old = old_peer();
     let mut new = old_peer();
     let first = run(&old, "share notes");
     subscribe(&new, &first);
     run(&old, &format!("tickets notes --revoke {first}"));
+    assert_group(&[&old, &new], &[]);
+    let [of_old, of_new] = [&old, &new].map(|it| run(it, "share notes --read-only"));
     upgrade(&mut new);
     assert_group(&[&old, &new], &[]);
     let new_reader = new_peer();
-    stand_in(&old, &mut new, &new_reader);
-    assert_group(&[&old, &new], &[&new_reader]);
     let old_reader = old_peer();
-    stand_in(&new, &mut old, &old_reader);
-    assert_group(&[&old, &new], &[&new_reader, &old_reader]);
+    assert_honours_revocation(&old, &mut new, &new_reader);
+    assert_honours_revocation(&new, &mut old, &old_reader);
 
-    upgrade(&mut old);
-    assert_revoked(&new_peer(), &first);
+    new.stop();
+    subscribe(&new_reader, &of_new);
+    start(&mut new);
+    assert_group(&[&old, &new], &[&new_reader]);
+    old.stop();
+    subscribe(&old_reader, &of_old);
+    old.program = program();
+    start(&mut old);
+    assert_group(&[&old, &new], &[&new_reader, &old_reader]);
+    assert_refused(&new_peer(), &first, "was revoked");
+}
+
+#[test]
+#[ignore = "needs the binary of a release"]
+fn old_node_uses_a_new_ticket_and_is_refused_a_used_one() {
+    let owner = new_peer();
+    let [first, second] = [old_peer(), old_peer()];
+    let ticket = run(&owner, "share notes");
+    subscribe(&first, &ticket);
+    assert_refused(&second, &ticket, "no longer valid");
+    let address = format!(
+        "{}/p2p/{}",
+        harness::loopback(second.peer),
+        second.peer_id()
+    );
+    subscribe(
+        &second,
+        &run(&owner, &format!("share notes --peer {address}")),
+    );
+    assert_group(&[&owner, &first, &second], &[]);
+}
+
+#[test]
+#[ignore = "needs the binary of a release"]
+fn ticket_of_an_old_owner_keeps_admitting_any_number_of_nodes() {
+    let mut owner = old_peer();
+    let ticket = run(&owner, "share notes --owned");
+    let nodes = [new_peer(), new_peer(), new_peer()];
+    subscribe(&nodes[0], &ticket);
+    upgrade(&mut owner);
+    for node in &nodes[1..] {
+        subscribe(node, &ticket);
+    }
+    assert!(run(&owner, "tickets notes").ends_with("uses_left=any"));
+    assert_group(&[&owner, &nodes[0], &nodes[1], &nodes[2]], &[]);
+
+    owner.stop();
+    owner.program = OldRelease::get().program().into();
+    let refused = output(&mut owner.server(&["peer"]), "");
+    let error = String::from_utf8_lossy(&refused.stderr);
+    assert!(
+        !refused.status.success() && error.contains("format 8"),
+        "{error}"
+    );
 }
 
 /// After each step, each writer undoes the other's restrictions. The next step finds the fourth node removed again.

@@ -17,10 +17,13 @@ pub struct ShareRequest {
     /// Leave the database's group, and found a new one from this node's copy. Each such request founds another group.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub new_group: bool,
-    /// Make this node the owner of the group that the request founds: only it admits, restricts, removes and purges.
+    /// Has no effect, since every new group has an owner.
+    #[doc(hidden)]
+    #[schema(deprecated)]
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub owned: bool,
     /// Admit the node with this peer id at once. The ticket is then only for it, never expires, and needs no connection.
+    /// With an address before the id, as in `/ip4/203.0.113.7/tcp/7071/p2p/ID`, this node dials it there from now on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub peer_id: Option<String>,
     /// The ticket's bearers may only read.
@@ -28,6 +31,9 @@ pub struct ShareRequest {
     pub read_only: bool,
     /// How long the ticket admits nodes; one day by default.
     pub ttl_ms: Option<u64>,
+    /// How many nodes the ticket admits; one by default. Each of them may use it again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub uses: Option<u32>,
 }
 
 impl ShareRequest {
@@ -41,6 +47,7 @@ impl ShareRequest {
             peer_id: None,
             read_only: false,
             ttl_ms: None,
+            uses: None,
         }
     }
 }
@@ -81,6 +88,9 @@ pub struct IssuedTicket {
     pub id: String,
     /// `write` or `read`.
     pub right: String,
+    /// How many further nodes it admits. Absent for a ticket of release 0.8.0 or earlier, which admits any number.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub uses_left: Option<u32>,
 }
 
 /// Names a ticket to revoke. `Debug` hides it.
@@ -88,7 +98,7 @@ pub struct IssuedTicket {
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct RevokeTicketRequest {
-    /// Any writer's ticket, or the id of one of this node's.
+    /// A ticket, or its id.
     pub ticket_or_id: String,
 }
 
@@ -108,6 +118,7 @@ pub struct SubscribeRequest {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub leave_group: bool,
     /// If the node has its own database of that name, or writes that the group lacks or has refused, add them to the group's.
+    /// A ticket for the database `default` always needs this, unless the node already shares that.
     #[serde(default)]
     pub merge: bool,
     /// Undo the writes that the new group lacks, and save their values in a salvage file.
@@ -153,7 +164,7 @@ pub struct Subscription {
     /// Only in the response to a ticket: the node already had its right and its copy, and reaches no subscriber. Do not wait for `caught_up`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub offline: bool,
-    /// The peer id of the only node that may change the group or purge. Absent if every writer may.
+    /// The peer id of the only node that may change the group or purge. Absent if release 0.8.0 or earlier founded it without one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
     /// Only in the response to a removal or restriction: what that leaves open.

@@ -218,7 +218,7 @@ fn obstacle(status: &Subscription) -> Option<String> {
             "no subscriber is reachable; start one of {all}, or see `kvdb share --new-group` if they are gone"
         )
     } else if connected().all(|it| it.link == "refuses") {
-        "every connected subscriber refuses this node; get a new ticket from one of them, and use it with `--leave-group` if they have a new group; or see `kvdb share --new-group`".to_owned()
+        "every connected subscriber refuses this node; get a new ticket for their group, and use it with `--leave-group` if they have a new group; or see `kvdb share --new-group`".to_owned()
     } else if connected().all(|it| it.state == "unavailable") {
         format!(
             "no connected subscriber can open its copy; run `kvdb status` on {}",

@@ -34,6 +34,8 @@ Returns once this node has caught up. If you interrupt the wait, the download co
 A name resumes a database that this node has paused or left, or fetches one from the peers that
 have its network key or are on its allow list.
 
+A ticket for the database `default` needs --merge, because every write without --db would go to its group.
+
 With a ticket from `kvdb share --new-group`, --leave-group moves this node's copy and trash to the
 new group. If that lacks some of the copy's writes, choose --merge or --set-aside.
 
@@ -144,16 +146,17 @@ fn contact_group(
     timeout: Option<Duration>,
 ) -> Result<Document<Subscription>, Failure> {
     let _progress = super::progress::Progress::status("contacting the group");
-    let client = client.clone();
+    let caller = client.clone();
     let reach = tickets::reach(&request.ticket_or_name);
     let (sender, receiver) = std::sync::mpsc::channel();
-    std::thread::spawn(move || drop(sender.send(client.subscribe(&request))));
+    std::thread::spawn(move || drop(sender.send(caller.subscribe(&request))));
     let Ok(response) =
         receiver.recv_timeout(timeout.unwrap_or(Duration::MAX).max(MIN_CONTACT_TIME))
     else {
+        let me = client.status().ok().and_then(|it| it.peer_id.parse().ok());
         let cause = reach.map_or_else(
             || "no connected peer offers the database yet; start one".to_owned(),
-            |it| it.failure(),
+            |it| it.failure(me.as_ref()),
         );
         return Err(Failure::retry(format!(
             "{cause}. The node tries for a few more seconds"

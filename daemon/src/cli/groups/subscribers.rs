@@ -10,9 +10,8 @@ use crate::cli::server_flags::ShowArgs;
 use crate::cli::table::{Table, date};
 
 pub(in crate::cli) const SUBSCRIBERS: &str = "\
-The group's owner, or without one any writer, can remove another subscriber or make it read-only. That
-applies to the whole group, and voids all earlier tickets. PEER is a peer id, a unique start or end of
-one, or a unique name.
+The group's owner can remove another subscriber or make it read-only. That applies to the whole
+group, and voids all earlier tickets. PEER is a peer id, a unique start or end of one, or a unique name.
 
 Examples:
   kvdb subscribers notes

@@ -12,26 +12,26 @@ use kvdb_client::api::{DatabaseStats, ShareRequest};
 use super::{DatabaseArgs, client, database, labels, no_ticket, others, read_ticket};
 use crate::cli::durations::duration;
 use crate::cli::failure::Failure;
-use crate::cli::output::{fields, is_terminal, note, print, print_json, print_lines};
-use crate::cli::server_flags::ShowArgs;
+use crate::cli::output::{fields, is_terminal, note, or, print, print_json, print_lines};
+use crate::cli::server_flags::{DEFAULT_DATABASE, ShowArgs};
 use crate::cli::table::{Table, date};
 use crate::problem::Code;
 
 pub(in crate::cli) const SHARE: &str = "\
-The ticket is a secret. It admits any number of nodes until it expires, while this node or another
-writer that it names is reachable. Standard error says from where it works.
+The ticket is a secret. It admits one node, or --uses nodes, until it expires, while this node is
+reachable. Standard error says from where it works.
 The database is created if necessary. From then on, only its subscribers get it. A node can have one
 database of each name, so choose a name that the others do not use yet.
 
-Every writer can remove the others and purge, unless the group is founded with --owned. If a group
-was taken over, has split or has lost its owner or writers, --new-group founds another one from
-this node's copy. The others then move with `kvdb subscribe TICKET --leave-group`.
+The node that first shares a database owns its group: only it admits, restricts, removes and purges.
+If the owner is lost or stolen, --new-group founds another group from this node's copy. The others
+then move with `kvdb subscribe TICKET --leave-group`.
 
 Examples:
   kvdb share notes    # then, on another peer: kvdb subscribe TICKET
-  kvdb share notes --read-only --ttl 1h
-  kvdb share team --owned    # for sharing with other people
-  kvdb share notes --new-group --owned";
+  kvdb share notes --read-only --uses 5 --ttl 1h
+  kvdb share notes --peer /ip4/203.0.113.7/tcp/7071/p2p/PEER_ID    # from behind NAT, to a server
+  kvdb share notes --new-group";
 
 #[derive(Args)]
 #[expect(clippy::struct_excessive_bools, reason = "independent flags")]
@@ -44,14 +44,17 @@ pub(in crate::cli) struct ShareArgs {
     /// How long the ticket admits nodes; those that it has admitted stay [default: 1d]
     #[arg(long, value_name = "TIME", value_parser = duration)]
     ttl: Option<Duration>,
-    /// Admit the node with this peer id now; its ticket needs no connection, as behind an air gap
-    #[arg(long, value_name = "ID", value_parser = no_ticket, conflicts_with = "ttl")]
+    /// How many nodes the ticket admits; each may use it again [default: 1]
+    #[arg(long, value_name = "N")]
+    uses: Option<u32>,
+    /// Admit the node with this peer id now, so that it need not reach this one; given its address too, this node dials it
+    #[arg(long, value_name = "ID|ADDRESS", value_parser = no_ticket, conflicts_with_all = ["ttl", "uses"])]
     peer: Option<String>,
     /// Share it even if it syncs with peers that have no ticket, which then no longer get it
     #[arg(long)]
     leave_peers: bool,
-    /// Found the group with this node as its owner, which alone admits, restricts, removes and purges
-    #[arg(long)]
+    /// Has no effect, since every new group has an owner
+    #[arg(long, hide = true)]
     owned: bool,
     /// Leave the present group, and found a new one from this node's copy; also on a reader or a removed node
     #[arg(long)]
@@ -64,7 +67,7 @@ pub(in crate::cli) struct ShareArgs {
 pub(in crate::cli) struct TicketsArgs {
     #[command(flatten)]
     database: DatabaseArgs,
-    /// Revoke a listed ticket by its id, or any writer's by its text; `-` is standard input. Admitted nodes stay
+    /// Revoke a ticket by its id or its text; `-` is standard input. Admitted nodes stay
     #[arg(long, value_name = "ID|TICKET")]
     revoke: Option<String>,
     #[command(flatten)]
@@ -79,6 +82,7 @@ pub(in crate::cli) fn share(args: &ShareArgs) -> Result<(), Failure> {
     request.leave_peers = args.leave_peers;
     request.new_group = args.new_group;
     request.owned = args.owned;
+    request.uses = args.uses;
     request.ttl_ms = args
         .ttl
         .map(|ttl| ttl.as_millis().try_into().unwrap_or(u64::MAX));
@@ -100,32 +104,16 @@ pub(in crate::cli) fn share(args: &ShareArgs) -> Result<(), Failure> {
         print(&shared.ticket)?;
     }
     creation.into_iter().for_each(note);
-    if is_founding {
-        note_founding(args, &name);
-    }
-    if let Some(peer) = &args.peer {
-        let is_reader = shared.ticket.parse::<Ticket>().is_ok_and(|it| it.read_only);
-        let role = if is_reader { "reader" } else { "writer" };
-        if is_reader != args.read_only {
-            note(format!(
-                "the node stays a {role}, because `--peer` changes no subscriber's right"
-            ));
-        }
+    let ticket = shared.ticket.parse::<Ticket>().ok();
+    if args.new_group {
         note(format!(
-            "{peer} is a {role}; the ticket works only there, without a connection: kvdb subscribe --no-wait TICKET"
-        ));
-    } else if is_terminal() {
-        note(format!(
-            "for {}, any node with this ticket can join to {} {name}; on another peer, run: kvdb subscribe TICKET{}",
-            crate::cli::table::period(args.ttl.unwrap_or(ShareOptions::default().ttl)),
-            if args.read_only {
-                "read"
-            } else {
-                "read and write"
-            },
-            if args.new_group { " --leave-group" } else { "" }
+            "founded a new group from this node's copy; move the others with `kvdb subscribe TICKET --leave-group`. For further tickets, run `kvdb share {name}` without `--new-group`"
         ));
     }
+    if is_founding && ticket.as_ref().and_then(Ticket::owner).is_some() {
+        note("this node owns the group: only it can admit, restrict, remove and purge");
+    }
+    note_next_step(args, &name, ticket.is_some_and(|it| it.read_only));
     reach(&shared.ticket)
         .iter()
         .flat_map(TicketReach::notes)
@@ -145,19 +133,40 @@ pub(in crate::cli) fn share(args: &ShareArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-fn note_founding(args: &ShareArgs, name: &DatabaseName) {
+/// Says whom the ticket admits, and what to run there.
+fn note_next_step(args: &ShareArgs, name: &DatabaseName, is_reader: bool) {
+    let mut flags = String::new();
     if args.new_group {
+        flags.push_str(" --leave-group");
+    } else if name.as_str() == DEFAULT_DATABASE {
+        flags.push_str(" --merge");
+    }
+    if let Some(peer) = &args.peer {
+        let role = if is_reader { "reader" } else { "writer" };
+        if is_reader != args.read_only {
+            note(format!(
+                "the node stays a {role}, because `--peer` changes no subscriber's right"
+            ));
+        }
+        note(match peer.rsplit_once("/p2p/") {
+            Some((address, id)) => format!(
+                "{id} is a {role}, and this node keeps dialling it at {address}; the ticket works only there: kvdb subscribe TICKET{flags}"
+            ),
+            None => format!(
+                "{peer} is a {role}; the ticket works only there, without a connection: kvdb subscribe --no-wait TICKET{flags}"
+            ),
+        });
+    } else if is_terminal() {
+        let period = crate::cli::table::period(args.ttl.unwrap_or(ShareOptions::default().ttl));
+        let nodes = match args.uses {
+            None | Some(1) => "one node".to_owned(),
+            Some(uses) => format!("{uses} nodes"),
+        };
+        let right = if is_reader { "read" } else { "read and write" };
         note(format!(
-            "founded a new group from this node's copy; move the others with `kvdb subscribe TICKET --leave-group`. For further tickets, run `kvdb share {name}` without `--new-group`"
+            "for {period}, {nodes} can join with this ticket to {right} {name}; on another peer, run: kvdb subscribe TICKET{flags}"
         ));
     }
-    note(if args.owned {
-        "this node owns the group: only it can admit, restrict, remove and purge, and its tickets need kvdb 0.8.0 or later".to_owned()
-    } else {
-        format!(
-            "every writer can remove the others and purge; to reserve that to this node, use `--owned` instead: kvdb share {name} --new-group --owned"
-        )
-    });
 }
 
 /// `None` if the database exists. Otherwise a mistyped name would share an empty database unnoticed.
@@ -183,9 +192,9 @@ pub(in crate::cli) fn tickets(args: &TicketsArgs) -> Result<(), Failure> {
         let unaware = labels(others(&status).filter(|subscriber| {
             subscriber.right == "write" && (subscriber.link != "connected" || subscriber.outdated)
         }));
-        if !unaware.is_empty() {
+        if status.owner.is_none() && !unaware.is_empty() {
             note(format!(
-                "not heard yet by {unaware}; a writer that the ticket names still redeems it until it hears, which one on kvdb 0.6.0 does only after its upgrade"
+                "not heard yet by {unaware}; a writer that has issued the ticket, or that it names, still redeems it until it hears, which one on kvdb 0.6.0 does only after its upgrade"
             ));
         }
         return if args.show.json {
@@ -201,20 +210,24 @@ pub(in crate::cli) fn tickets(args: &TicketsArgs) -> Result<(), Failure> {
     if !is_terminal() {
         return print_lines(list.tickets.iter().map(|ticket| {
             format!(
-                "ticket {} {}",
+                "ticket {} {} uses_left={}",
                 ticket.id,
-                fields!(ticket => right, expires_ms)
+                fields!(ticket => right, expires_ms),
+                or(ticket.uses_left, "any")
             )
         }));
     }
     if list.tickets.is_empty() {
-        return print(format!(
-            "this node has no valid tickets for {name}; each writer lists its own"
-        ));
+        return print(format!("this node has issued no valid tickets for {name}"));
     }
-    let mut table = Table::new(["ID", "RIGHT", "EXPIRES"]);
+    let mut table = Table::new(["ID", "RIGHT", ">USES LEFT", "EXPIRES"]);
     for ticket in &list.tickets {
-        table.row([&ticket.id, &ticket.right, &date(Some(ticket.expires_ms))])?;
+        table.row([
+            &ticket.id,
+            &ticket.right,
+            &or(ticket.uses_left, "any"),
+            &date(Some(ticket.expires_ms)),
+        ])?;
     }
     table.flush()
 }

@@ -58,7 +58,7 @@ async fn secret_json<T: DeserializeOwned + Send + 'static>(
 #[utoipa::path(post, path = "/v1/tickets", request_body = api::ShareRequest,
     responses((status = 200, body = api::Shared)))]
 async fn share(call: Call) -> GroupReply<api::Shared> {
-    let shape = r#"{"database": …, "read_only": …, "ttl_ms": …, "leave_peers": …, "peer_id": …, "new_group": …, "owned": …}"#;
+    let shape = r#"{"database": …, "read_only": …, "ttl_ms": …, "uses": …, "leave_peers": …, "peer_id": …, "new_group": …}"#;
     let request = call.json(shape).await?;
     groups::share(&call.caller, request).await.map(Json)
 }

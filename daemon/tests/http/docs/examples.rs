@@ -30,6 +30,10 @@ const REPLACEMENTS: &[(&str, &str)] = &[
     ("TICKET", "$(cat ticket)"),
     ("--change ID", "--change $(kvdb trash /notes | cut -f 6)"),
     ("subscribe -", "subscribe - < ticket"),
+    (
+        "203.0.113.7/tcp/7071/p2p/PEER_ID",
+        "127.0.0.1/tcp/1/p2p/$(cat id)",
+    ),
     ("NEW_PEER", "$(cat id)"),
     ("OLD_PEER", "$(cat id)"),
     ("PEER", "node-2"),
@@ -46,7 +50,11 @@ const REPLACEMENTS: &[(&str, &str)] = &[
 fn preparation(page: &str) -> &'static [&'static str] {
     match page.trim_start_matches("kvdb ") {
         "backup" | "token" => &["kvdb up"],
-        "share" | "dag" => &["kvdb peer"],
+        "share" => &[
+            "kvdb init --data-dir new | sed -n 's/^peer //p' > id",
+            "kvdb peer",
+        ],
+        "dag" => &["kvdb peer"],
         "subscribe" => &["kvdb peer", "kvdb share notes > ticket", "kvdb peer"],
         "subscribers" => &[
             "kvdb peer --name laptop",

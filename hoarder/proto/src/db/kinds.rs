@@ -17,7 +17,8 @@ pub fn kind_of_write(error: &WriteError) -> ErrorKind {
         WriteError::Refused(_)
         | WriteError::ReadOnly
         | WriteError::NotGranted { .. }
-        | WriteError::NotWriter { .. } => ErrorKind::Invalid,
+        | WriteError::NotWriter { .. }
+        | WriteError::NotOwner { .. } => ErrorKind::Invalid,
         WriteError::QueueFull { .. }
         | WriteError::HistoryFull { .. }
         | WriteError::Repairing

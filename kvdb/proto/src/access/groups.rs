@@ -128,8 +128,15 @@ impl GroupRules {
 
     /// Whether another node owns a database's group, so that this node must neither start nor spread a purge.
     pub fn has_other_owner(&self, database: &DatabaseId) -> bool {
-        let owner = self.shared.get(database).and_then(|it| it.owner);
-        matches!(owner, Some(Owner::Peer(_)))
+        self.other_owner(database).is_some()
+    }
+
+    /// The owner of a database's group, unless that is this node.
+    pub fn other_owner(&self, database: &DatabaseId) -> Option<PeerId> {
+        match self.shared.get(database)?.owner? {
+            Owner::Peer(owner) => Some(owner),
+            Owner::ThisNode => None,
+        }
     }
 
     /// Whether a database's sessions carry only acknowledgements.

@@ -102,12 +102,19 @@ pub enum WriteError {
         /// What the grant permits.
         cause: String,
     },
-    /// Nothing was written: this node is a read-only subscriber of the database, was removed from its group, or is leaving it; or it
-    /// has tried to purge in a group that another node owns.
+    /// Nothing was written: this node is a read-only subscriber of the database, was removed from its group, or is leaving it.
     #[error("{cause}; nothing was written")]
     NotWriter {
         /// Which of these applies.
         cause: &'static str,
+    },
+    /// Nothing was written: this node has tried to purge in a group that another node owns.
+    #[error(
+        "only the owner, {owner}, can purge the database; run the command there. If the owner is lost or stolen, found a new group from this copy with `kvdb share NAME --new-group`; nothing was written"
+    )]
+    NotOwner {
+        /// The owner's name and peer id, for people to read.
+        owner: String,
     },
 }
 

@@ -23,7 +23,7 @@ impl<R> NetMachine<R> {
             let all = groups.subscribers(&database).copied();
             (
                 all.collect(),
-                "run `kvdb subscribers DATABASE --remove PEER` on a writer",
+                "run `kvdb subscribers DATABASE --remove PEER` on the group's owner",
             )
         } else if policy.is_standalone() {
             let all = self.holders(&database).into_keys();

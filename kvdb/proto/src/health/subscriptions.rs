@@ -65,7 +65,7 @@ impl Concern {
         };
         format!(
             "peer {label} {state}{cause}. This node keeps history and expired values of {name} for it; start it or, if it is gone for \
-             good, run `kvdb subscribers {name} --remove {id}` on the owner or a writer"
+             good, run `kvdb subscribers {name} --remove {id}` on the group's owner"
         )
     }
 }

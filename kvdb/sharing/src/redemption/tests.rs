@@ -56,6 +56,7 @@ fn ticket(writers: &[PeerId]) -> Ticket {
             id: secret.id(),
             right: Right::Write,
             expires_ms: 1,
+            uses_left: None,
         },
         issued_ms: 0,
         restrictions: 0,

@@ -2,8 +2,8 @@
 
 use super::*;
 
-/// Node 0 owns the group, and nodes 1 to 3 may write.
-fn owned(seed: u64) -> World {
+/// Node 0 owns the group, and is its only subscriber.
+pub(super) fn founded_with_owner(seed: u64) -> World {
     let mut world = World::new(seed);
     let me = world.id(0);
     let charter = Charter {
@@ -13,6 +13,12 @@ fn owned(seed: u64) -> World {
     world.with(0, |group, host| {
         *group = Some(Group::found(me, founding([7; 16], charter), host));
     });
+    world
+}
+
+/// Node 0 owns the group, and nodes 1 to 3 may write.
+fn owned(seed: u64) -> World {
+    let mut world = founded_with_owner(seed);
     for node in 1..4 {
         world.admit(0, node, Right::Write);
     }
@@ -62,7 +68,7 @@ fn ticket_of_another_writer_admits_nobody() {
     let mut world = owned(0);
     let honest = world.nodes[1].group.take().unwrap();
     world.nodes[1].group = Some(honest.ignoring_owner());
-    let mut ticket = world.issue(1, Right::Write).unwrap();
+    let mut ticket = world.issue_as_0_8_0(1, Right::Write).unwrap();
     ticket.charter = honest.roster().charter();
     assert!(ticket.voucher().is_some());
     for writer in [0, 2, 3] {

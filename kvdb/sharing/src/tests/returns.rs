@@ -20,7 +20,7 @@ impl World {
         self.with(node, |group, _| group.as_mut().unwrap().resume().unwrap());
     }
 
-    fn restart(&mut self, node: usize) {
+    pub(super) fn restart(&mut self, node: usize) {
         let stored = self.group(node).encode();
         self.nodes[node].group = Some(Group::decode(self.id(node), stored).unwrap());
         self.with(node, |_, _| ());

@@ -1,4 +1,4 @@
-//! Bearers redeem tickets at three writers that cannot reach each other, and that respond after different delays. At most one of the
+//! Bearers redeem tickets of release 0.8.0 at three writers that cannot reach each other, and that respond after different delays. At most one of the
 //! writers has revoked the ticket.
 
 use std::cell::RefCell;
@@ -10,7 +10,7 @@ use hoarder_proto::join::InvitationSecret;
 use kvdb_proto::PeerId;
 use kvdb_sharing::{
     Group, GroupError, GroupProtocol, Host, Redeemer, Redemption, RedemptionStep, Request,
-    Response, Right, Ticket, TicketAdmission, TicketRefusal,
+    Response, Right, Ticket, TicketAdmission, TicketRefusal, TicketTerms,
 };
 
 use super::{PROGRESS, Story};
@@ -111,17 +111,14 @@ fn overflow(story: &mut Story, random: &mut Random) {
 }
 
 fn issue(group: &mut Group, secret: [u8; 16], host: &Host<'_>) -> Option<Ticket> {
-    let ttl = Time::secs(3_600).duration();
+    let terms = TicketTerms {
+        right: Right::Write,
+        ttl: Time::secs(3_600).duration(),
+        uses: 1,
+    };
     // The story's bearers dial no address.
     let addresses = ["/ip4/10.0.0.1/tcp/1".parse().ok()?];
-    let tickets = group.tickets();
-    let ticket = tickets.issue(
-        InvitationSecret(secret),
-        Right::Write,
-        ttl,
-        &addresses,
-        host,
-    );
+    let ticket = group.issue_as_0_8_0(InvitationSecret(secret), terms, &addresses, host);
     ticket.ok()
 }
 

@@ -38,7 +38,7 @@ async fn unfinished_requests_of_strangers_do_not_block_subscribers() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unfinished_requests_of_one_subscriber_do_not_block_the_others() {
-    let mut shared = SharedArena::founded_with(&["--owned"]);
+    let mut shared = SharedArena::new();
     shared.arena.honest.stop();
     let put = shared.arena.victim.put("/while/away", b"1", "");
     assert_eq!(put.unwrap().status, 200);
@@ -124,7 +124,7 @@ async fn roster_keeps_only_the_last_state_of_a_reader() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "a flood"]
 async fn changes_by_a_writer_end_at_the_size_limit_of_the_roster() {
-    let mut shared = SharedArena::new();
+    let mut shared = SharedArena::without_owner();
     let writer = shared.subscriber(&shared.write_ticket).await;
     let me = writer.identity.id();
     // Most of these nodes are removed at once, which keeps the test quick.

@@ -44,29 +44,27 @@ async fn purges(shared: &SharedArena, peer: &SyncPeer) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn writer_changes_the_roster_only_in_a_group_without_an_owner() {
-    for flags in [&[][..], &["--owned"]] {
-        let shared = SharedArena::founded_with(flags);
+    for has_owner in [false, true] {
+        let shared = SharedArena::founded(has_owner);
         let writer = shared.subscriber(&shared.write_ticket).await;
         let before = rights(&shared.arena.victim);
         // Only the owned group gets enough to fill its roster, because accepting them takes long.
-        let admissions = if flags.is_empty() { 1 } else { MAX_CHANGES - 2 };
+        let admissions = if has_owner { MAX_CHANGES - 2 } else { 1 };
         let is_changed = changes_roster(&shared, &writer, admissions).await;
-        assert_eq!(is_changed, flags.is_empty());
-        assert_eq!(rights(&shared.arena.victim) != before, flags.is_empty());
+        assert_eq!(is_changed, !has_owner);
+        assert_eq!(rights(&shared.arena.victim) != before, !has_owner);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn writer_purges_only_in_a_group_without_an_owner() {
-    for flags in [&[][..], &["--owned"]] {
-        let shared = SharedArena::founded_with(flags);
+    for has_owner in [false, true] {
+        let shared = SharedArena::founded(has_owner);
         let victim = &shared.arena.victim;
         let writer = shared.subscriber(&shared.write_ticket).await;
         let mut peer = SyncPeer::over(writer.adversary, &shared.arena.target).await;
         peer.begin_session(HELLO).await;
-        if flags.is_empty() {
-            eventually("a response", async || purges(&shared, &peer).await).await;
-        } else {
+        if has_owner {
             assert!(!purges(&shared, &peer).await);
             let status = victim.json("/v1/databases/demo/purge").unwrap();
             assert_eq!(status["nodes"], serde_json::json!([]));
@@ -79,6 +77,8 @@ async fn writer_purges_only_in_a_group_without_an_owner() {
                     &writer.identity.id().to_string(),
                 ],
             );
+        } else {
+            eventually("a response", async || purges(&shared, &peer).await).await;
         }
     }
 }

@@ -6,11 +6,12 @@ use std::sync::{Arc, Mutex};
 use futures::{AsyncReadExt as _, AsyncWriteExt as _, StreamExt as _};
 use harness::embedded::{eventually, in_time};
 use harness::{Node, program, wait_for};
-use kvdb_sharing::{GroupId, Redeemer, Request, Response, Ticket};
+use kvdb_sharing::{GroupId, Redeemer, Request, Response, Right, Ticket};
 use libp2p::StreamProtocol;
 
 use super::roster::{Identity, RawRoster};
 use super::{Adversary, Arena, fix_priority, smaller_than};
+use crate::ownerless;
 
 pub(super) const GROUP: StreamProtocol = StreamProtocol::new("/kvdb/group/2");
 
@@ -47,21 +48,33 @@ pub(super) struct SharedArena {
 }
 
 impl SharedArena {
+    /// The victim owns the group.
     pub(super) fn new() -> Self {
-        Self::founded_with(&[])
+        Self::founded(true)
     }
 
-    /// The victim founds the group with these flags of `kvdb share`.
-    pub(super) fn founded_with(flags: &[&str]) -> Self {
-        let [victim, honest] = [(); 2].map(|()| {
+    /// The group and the read ticket are as release 0.8.0 created them.
+    pub(super) fn without_owner() -> Self {
+        Self::founded(false)
+    }
+
+    pub(super) fn founded(has_owner: bool) -> Self {
+        let [mut victim, honest] = [(); 2].map(|()| {
             let mut node = fix_priority(Node::new(program()));
             start(&mut node);
             node
         });
-        let ticket = run(&victim, &[&["share", "demo"], flags].concat());
+        if !has_owner {
+            ownerless::found(&mut victim, "demo");
+        }
+        let ticket = run(&victim, &["share", "demo", "--uses", "2"]);
         run(&honest, &["subscribe", &ticket, "--timeout", "2m"]);
         let write_ticket: Ticket = ticket.parse().unwrap();
-        let read_ticket = run(&victim, &["share", "demo", "--read-only"]);
+        let read_ticket = if has_owner {
+            run(&victim, &["share", "demo", "--read-only"])
+        } else {
+            ownerless::ticket(&mut victim, "demo", Right::Read)
+        };
         let redeemers = Redeemer::all(&write_ticket, &Identity::numbered(0).id());
         Self {
             arena: Arena::of(victim, honest),

@@ -73,7 +73,7 @@ fn tickets_work_in_parallel() {
     let home = net.home();
     let issuer = home.laptop().running("peer");
     let requests = [1, 2, 3, 4, 5, 6].map(|n| {
-        let ticket = issuer.run(&format!("share notes{n}"));
+        let ticket = issuer.run(&format!("share notes{n} --uses 10"));
         format!(
             r#"--fail-with-body --noproxy '*' --json '{{"ticket_or_name":"{ticket}"}}' {API}/subscriptions"#
         )
@@ -184,7 +184,7 @@ fn ticket_works_after_its_issuer_has_a_new_address() {
     let net = Internet::new();
     let home = net.home();
     let [mut a, early] = [(); 2].map(|()| home.laptop().running("peer"));
-    let ticket = a.share_with(&[]);
+    let ticket = a.exits(0, "share notes --uses 2");
     home.renumber(&mut a);
     idle(5);
     early.subscribe(&ticket.out);

@@ -139,11 +139,16 @@ impl Machine {
     /// Issues a ticket, which the others use. Returns what `kvdb share` printed.
     #[track_caller]
     pub(super) fn share_with(&self, others: &[&Self]) -> Printed {
-        let ticket = self.exits(0, "share notes");
+        let ticket = self.exits(0, &format!("share notes --uses {}", others.len().max(1)));
         for other in others {
             other.subscribe(&ticket.out);
         }
         ticket
+    }
+
+    /// The address that other machines can dial if this one is a server, with its peer id.
+    pub(super) fn public_address(&self) -> String {
+        format!("/ip4/{}/tcp/7071/p2p/{}", self.host.address, self.id)
     }
 
     /// Writes a new key, and returns it.

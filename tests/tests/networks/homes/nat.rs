@@ -11,7 +11,7 @@ struct TwoHomes {
     laptops: [Machine; 2],
     server: Machine,
     homes: [Home; 2],
-    net: Internet,
+    _net: Internet,
 }
 
 impl TwoHomes {
@@ -26,7 +26,7 @@ impl TwoHomes {
             laptops,
             server,
             homes,
-            net,
+            _net: net,
         }
     }
 
@@ -145,18 +145,69 @@ fn idle_connections_outlive_nat_timeouts_of_30_seconds() {
 
 #[test]
 #[ignore = "needs root for network namespaces"]
-fn ticket_of_a_laptop_works_through_a_public_subscriber() {
-    let mut group = TwoHomes::new(Home::randomize_ports);
-    let home = group.net.home();
-    let [c, d] = [(); 2].map(|()| home.laptop().running("peer"));
-    let [a, b] = &mut group.laptops;
-    a.confirm(3);
-    let ticket = a.share_with(&[&c]);
-    assert_says(&ticket.err, "from any network");
-    exchange(a, &c);
-    a.stop();
-    d.subscribe(&ticket.out);
-    exchange(b, &d);
+fn owner_behind_nat_admits_a_server_and_then_others_through_it() {
+    let net = Internet::new();
+    let homes = [net.home(), net.home()];
+    homes.iter().for_each(Home::randomize_ports);
+    let [mut owner, laptop] = homes.each_ref().map(|home| home.laptop().running("peer"));
+    let mut server = net.server().running("peer");
+
+    // An ordinary ticket fails, and the error has the command that works.
+    let ordinary = owner.run("share notes");
+    let early = owner.write();
+    let error = server.exits(3, &format!("subscribe {ordinary}")).err;
+    assert_says(&error, "cannot reach the ticket's issuer");
+    let mut commands = error.split('`').filter_map(|it| it.strip_prefix("kvdb "));
+    let advised = commands.find(|it| it.starts_with("share")).unwrap();
+    let ticket = owner.run(&advised.replace("PUBLIC_IP", &server.host.address));
+    server.subscribe(&ticket);
+    assert!(server.has(&early));
+    exchange(&owner, &server);
+    assert_says(&server.exits(2, "share notes").err, &owner.id);
+
+    poll("a ticket with the server as its relay", || {
+        owner.share_with(&[]).err.contains("from any network")
+    });
+    owner.share_with(&[&laptop]);
+    exchange(&owner, &laptop);
+    owner.stop();
+    exchange(&laptop, &server);
+    server.stop();
+    owner.start("peer");
+    server.start("peer");
+    exchange(&server, &owner);
+}
+
+#[test]
+#[ignore = "needs root for network namespaces"]
+fn server_gets_the_data_whichever_side_runs_first() {
+    let net = Internet::new();
+    let home = net.home();
+    let mut owner = home.laptop().running("peer");
+    let [mut late, early] = [(); 2].map(|()| net.server().running("peer"));
+    let admit = |owner: &Machine, database: &str, server: &Machine| {
+        owner.run(&format!(
+            "share {database} --peer {}",
+            server.public_address()
+        ))
+    };
+    late.stop();
+    let ticket = admit(&owner, "photos", &late);
+    owner.run("put /cat x --db photos");
+    idle(10);
+    late.start("peer");
+    late.subscribe(&ticket);
+    assert_eq!(late.run("get /cat --db photos"), "x");
+
+    let ticket = admit(&owner, "notes", &early);
+    let key = owner.write();
+    owner.stop();
+    let error = early
+        .exits(3, &format!("subscribe --timeout 2s {ticket}"))
+        .err;
+    assert_says(&error, "the node keeps trying");
+    owner.start("peer");
+    early.receives(&key);
 }
 
 #[test]
@@ -256,11 +307,8 @@ fn each_group_of_a_laptop_has_its_public_subscriber_as_relay() {
     let a = home.laptop().running("peer");
     let servers = [(); 3].map(|()| net.server().running("peer"));
     for (n, server) in servers.iter().enumerate() {
-        a.run(&format!(
-            "subscribe {}",
-            server.run(&format!("share notes{n}"))
-        ));
-        a.run(&format!("subscribers notes{n} --read-only {}", server.id));
+        let address = server.public_address();
+        server.subscribe(&a.run(&format!("share notes{n} --read-only --peer {address}")));
     }
     for (n, server) in servers.iter().enumerate() {
         poll("a ticket with the group's relay", || {

@@ -107,9 +107,12 @@ fn group_keeps_a_failing_relay_until_another_replaces_it() {
     let homes = strict_homes::<2>(&net);
     let mut relay = net.server();
     let mut successor = net.server();
-    let mut a = homes[0]
-        .laptop()
-        .running(&format!("peer --relay {}", relay.start_relay()));
+    let with_relay = format!("peer --relay {}", relay.start_relay());
+    let mut a = homes[0].laptop().running(&with_relay);
+    // Only without an owner can the others remove the node that has brought the relay.
+    a.stop();
+    crate::ownerless::found_in(&a.host.node.path(".local/share/kvdb"), "notes");
+    a.start(&with_relay);
     let [mut b, mut c] = [(); 2].map(|()| homes[1].laptop().running("peer"));
     a.share_with(&[&b, &c]);
     b.confirm(3);
