@@ -151,9 +151,9 @@ var optionNames = strings.NewReplacer(
 	"`--leave-peers`", "`LeavePeers()`",
 	"`--merge`", "`Merge()`",
 	"`--new-group`", "`NewGroup()`",
-	"`--owned`", "`Owned()`",
 	"`--peer`", "`ForPeer`",
 	"`--set-aside`", "`SetAside()`",
+	"`--uses`", "`Uses`",
 )
 
 func (p *problem) asError() *Error {

@@ -10,6 +10,7 @@ import (
 	"fmt"
 	"net/http"
 	"net/url"
+	"strconv"
 	"strings"
 	"time"
 )
@@ -62,7 +63,8 @@ type Subscription struct {
 	// UnsentBlocks counts the blocks that the group would lose with the server's copy.
 	UnsentBlocks int64        `json:"unsent_blocks"`
 	Subscribers  []Subscriber `json:"subscribers"`
-	// Owner is the peer id of the only node that may change the group or purge; empty if every writer may.
+	// Owner is the peer id of the only node that may change the group or purge; empty if release 0.8.0 or earlier
+	// founded it without one.
 	Owner string `json:"owner,omitempty"`
 	// RemainingAccess is set only in the result of a removal or restriction.
 	RemainingAccess *RemainingAccess `json:"remaining_access,omitempty"`
@@ -74,10 +76,19 @@ func ReadOnly() Option { return Option{name: "read_only", value: "true"} }
 // LeavePeers confirms that [Client.Share] may end the database's sync with peers that have no ticket.
 func LeavePeers() Option { return Option{name: "leave_peers", value: "true"} }
 
+// Uses makes [Client.Share] return a ticket that admits this many nodes instead of one.
+func Uses(count int) Option {
+	if count < 1 {
+		return Option{err: invalid("the Uses must be at least 1, not %d", count)}
+	}
+	return Option{name: "uses", value: strconv.Itoa(count)}
+}
+
 // ForPeer makes [Client.Share] admit the node with this peer id at once. The ticket is only for it, and needs no connection.
+// With an address before the id, as in "/ip4/203.0.113.7/tcp/7071/p2p/ID", the server dials the node there from now on.
 func ForPeer(id string) Option { return Option{name: "peer_id", value: id} }
 
-// Owned makes [Client.Share] found the group with the server as its owner, which alone admits, restricts, removes and purges.
+// Owned has no effect, since every new group has an owner.
 func Owned() Option { return Option{name: "owned", value: "true"} }
 
 // NewGroup makes [Client.Share] leave the database's group and found a new one from the server's copy, also on a reader or a
@@ -92,15 +103,16 @@ func LeaveGroup() Option { return Option{name: "leave_group", value: "true"} }
 func SetAside() Option { return Option{name: "set_aside", value: "true"} }
 
 // Merge makes [Client.Subscribe] give the group the server's own values under the database's name.
+// A ticket for the database "default" always needs it, unless the server already shares that.
 func Merge() Option { return Option{name: "merge", value: "true"} }
 
 // Force makes [Client.Unsubscribe] remove the copy even if no connected writer has all its writes, or the server is the owner.
 // It makes [Client.DeleteUploads] include the uploads of other nodes, which destroys a version that is still arriving.
 func Force() Option { return Option{name: "force", value: "true"} }
 
-// Share returns a secret ticket, with which any number of nodes can subscribe to this database for the [TTL], or a day.
-// The server, or another writer that the ticket names, must be reachable when it is used. It also takes [ReadOnly],
-// [LeavePeers], [ForPeer], [Owned] and [NewGroup].
+// Share returns a secret ticket, with which one node can subscribe to this database within the [TTL], or a day. The server must
+// be reachable when it is used. The server that first shares a database owns its group: only it admits, restricts, removes and
+// purges. The call also takes [Uses], [ReadOnly], [LeavePeers], [ForPeer] and [NewGroup].
 func (c *Client) Share(ctx context.Context, options ...Option) (ticket string, err error) {
 	ticket, _, err = c.ShareWithReach(ctx, options...)
 	return ticket, err
@@ -110,7 +122,7 @@ func (c *Client) Share(ctx context.Context, options ...Option) (ticket string, e
 // "the ticket works only on this network, at 192.168.1.5, while this node is running". Advice may follow on a second line.
 // The reach is empty if the ticket needs no connection, or the server is too old to say.
 func (c *Client) ShareWithReach(ctx context.Context, options ...Option) (ticket, reach string, err error) {
-	params, err := collect(options, "ttl_ms read_only leave_peers peer_id owned new_group")
+	params, err := collect(options, "ttl_ms uses read_only leave_peers peer_id owned new_group")
 	if err != nil {
 		return "", "", err
 	}
@@ -120,14 +132,15 @@ func (c *Client) ShareWithReach(ctx context.Context, options ...Option) (ticket,
 	body, _ := json.Marshal(struct {
 		Database   string      `json:"database"`
 		TTL        json.Number `json:"ttl_ms,omitempty"`
+		Uses       json.Number `json:"uses,omitempty"`
 		ReadOnly   bool        `json:"read_only"`
 		LeavePeers bool        `json:"leave_peers"`
 		PeerID     string      `json:"peer_id,omitempty"`
 		Owned      bool        `json:"owned,omitempty"`
 		NewGroup   bool        `json:"new_group,omitempty"`
 	}{
-		c.database, json.Number(params.Get("ttl_ms")), params.Has("read_only"), params.Has("leave_peers"), params.Get("peer_id"),
-		params.Has("owned"), params.Has("new_group"),
+		c.database, json.Number(params.Get("ttl_ms")), json.Number(params.Get("uses")), params.Has("read_only"),
+		params.Has("leave_peers"), params.Get("peer_id"), params.Has("owned"), params.Has("new_group"),
 	})
 	shared, err := askPeer[struct {
 		Ticket string
@@ -143,6 +156,8 @@ type IssuedTicket struct {
 	Right string `json:"right"`
 	// ExpiresMs is in Unix ms.
 	ExpiresMs int64 `json:"expires_ms"`
+	// UsesLeft counts the further nodes that it admits; nil for a ticket of release 0.8.0 or earlier, which admits any number.
+	UsesLeft *int `json:"uses_left,omitempty"`
 }
 
 // Tickets lists the valid tickets that the server has issued for this database, oldest first.
@@ -151,7 +166,7 @@ func (c *Client) Tickets(ctx context.Context) ([]IssuedTicket, error) {
 	return listed.Tickets, err
 }
 
-// RevokeTicket revokes any writer's ticket by its text, or one of the server's by its id. The nodes that it has admitted stay.
+// RevokeTicket revokes a ticket by its text or its id. The nodes that it has admitted stay.
 func (c *Client) RevokeTicket(ctx context.Context, ticketOrID string) (Subscription, error) {
 	body, _ := json.Marshal(map[string]string{"ticket_or_id": ticketOrID})
 	return askPeer[Subscription](ctx, c, post("revoke-ticket", nil, body))

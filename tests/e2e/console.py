@@ -51,7 +51,7 @@ def confirm(scope: Page | Locator, action: str) -> None:
 def group(cluster: Cluster, *names: str) -> list[Node]:
     nodes = [cluster.peer(name) for name in names]
     for node in nodes[1:]:
-        node.cli("subscribe", nodes[0].cli("share", "default").strip())
+        node.cli("subscribe", nodes[0].cli("share", "default").strip(), "--merge")
     return nodes
 
 

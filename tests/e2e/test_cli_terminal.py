@@ -16,7 +16,7 @@ def terminal(node: Node, line: str) -> str:
 
 def pair(cluster: Cluster, first: str, second: str) -> tuple[Node, Node]:
     a, b = cluster.peer(first), cluster.peer(second)
-    b.cli("subscribe", a.cli("share", "default").strip())
+    b.cli("subscribe", a.cli("share", "default").strip(), "--merge")
     b.cli("put", "/k", "v", "--require", "2", "--deadline", "1m")
     return a, b
 
@@ -111,7 +111,7 @@ def test_only_writer_confirms_its_write_as_advised_once_it_has_a_subscriber(clus
     laptop, phone = cluster.peer("laptop"), cluster.peer("phone")
     ticket, put = laptop.cli("share", "default").strip(), "put /k v --if-absent --require 2 --deadline 1m"
     (request,) = re.findall(r"only writer.*(--request \w+)", terminal(laptop, put))
-    phone.cli("subscribe", ticket)
+    phone.cli("subscribe", ticket, "--merge")
     assert "2 copies" in terminal(laptop, f"{put} {request}")
 
 

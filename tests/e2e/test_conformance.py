@@ -1137,7 +1137,7 @@ def by_name(subscription: dict[str, Any], field: str) -> dict[str, Any]:
 
 def test_lost_values_are_listed_restored_and_erased(users: list[User], cluster: Cluster) -> None:
     def case(laptop: Remote, phone: Remote) -> None:
-        phone("subscribe", ticket=laptop("share"))
+        phone("subscribe", ticket=laptop("share"), merge=True)
         # More than one page.
         values = {f"/n/{number:04}": b"\xff" * (number % 3) for number in range(1100)}
         laptop("batch", ops=[put_op(key, value) for key, value in values.items()])
@@ -1196,7 +1196,7 @@ def test_undo_of_a_change_restores_only_the_values_that_it_removed(user: User, c
 def test_conflicts_are_counted_listed_and_attributed(users: list[User], cluster: Cluster) -> None:
     def case(laptop: Remote, phone: Remote) -> None:
         laptop("put", "/plain", b"")
-        phone("subscribe", ticket=laptop("share"))
+        phone("subscribe", ticket=laptop("share"), merge=True)
         phone("pause")
         for db, name in (laptop, b"laptop"), (phone, b"phone"):
             db("batch", ops=[put_op("/a/1", name), put_op("/b", name), put_op("/equal", b"")])
@@ -1216,7 +1216,7 @@ def test_conflicts_are_counted_listed_and_attributed(users: list[User], cluster:
 
 def test_watch_reports_a_losing_sibling_only_on_request(users: list[User], cluster: Cluster) -> None:
     def case(laptop: Remote, phone: Remote) -> None:
-        phone("subscribe", ticket=laptop("share"))
+        phone("subscribe", ticket=laptop("share"), merge=True)
         phone("pause")
         phone("put", "/note", b"loses")
         time.sleep(0.01)
@@ -1292,7 +1292,7 @@ def test_new_calls_skip_an_older_server_or_name_the_release(users: list[User], c
 
 def test_wait_for_a_discarded_write_fails(users: list[User], cluster: Cluster) -> None:
     def case(laptop: Remote, phone: Remote) -> None:
-        phone("subscribe", ticket=laptop("share"))
+        phone("subscribe", ticket=laptop("share"), merge=True)
         phone("pause")
         phone("put", "/late", b"")
         laptop("make_read_only", peer="phone")
@@ -1316,7 +1316,7 @@ def test_stopping_peer_ends_a_wait_for_its_writes(cluster: Cluster) -> None:
 
 def test_peer_waits_until_another_writer_has_its_writes(users: list[User], cluster: Cluster) -> None:
     def case(laptop: Remote, phone: Remote) -> None:
-        phone("subscribe", ticket=laptop("share"))
+        phone("subscribe", ticket=laptop("share"), merge=True)
         for durability in "sync", "buffered":
             laptop("pause")
             laptop("put", f"/{durability}", b"", durability=durability)
@@ -1337,8 +1337,8 @@ def test_ticket_is_listed_revoked_and_issued_to_one_node(users: list[User], clus
         [listed] = laptop("tickets")
         assert listed["right"] == "read"
         laptop("revoke_ticket", ticket=listed["id"])
-        assert_refused(phone.fails("subscribe", ticket=ticket), "bad_request")
-        peer = by_name(phone("subscribe", ticket=laptop("share", read_only=True)), "peer_id")["phone"]
+        assert_refused(phone.fails("subscribe", ticket=ticket, merge=True), "bad_request")
+        peer = by_name(phone("subscribe", ticket=laptop("share", read_only=True), merge=True), "peer_id")["phone"]
         ticket = laptop("share", peer=peer)
         assert phone("subscribe", ticket=ticket)["right"] == "read"
         assert len(laptop("tickets")) == 1
@@ -1347,6 +1347,24 @@ def test_ticket_is_listed_revoked_and_issued_to_one_node(users: list[User], clus
         assert not phone("subscribe", ticket=ticket)["caught_up"]
 
     on_two_peers(users, cluster, case)
+
+
+def test_ticket_admits_as_many_nodes_as_it_has_uses(users: list[User], cluster: Cluster) -> None:
+    def case(laptop: Remote, phone: Remote) -> None:
+        single, double = laptop("share"), laptop("share", uses=2)
+        error = phone.fails("subscribe", ticket=single)
+        assert (error.code, error.reason) == ("database_exists", "default_database")
+        for ticket in single, double:
+            assert phone("subscribe", ticket=ticket, merge=True)["owner"]
+        assert [it["uses_left"] for it in laptop("tickets")] == [0, 1]
+        used.append(single)
+
+    used: list[str] = []
+    on_two_peers(users, cluster, case)
+    finder = start_peer(cluster, "finder")
+    for user, ticket in zip(users, used, strict=True):
+        error = user.connect([finder.url], token=ADMIN_TOKEN).fails("subscribe", ticket=ticket, merge=True)
+        assert (error.code, error.reason) == ("bad_request", "used_ticket")
 
 
 def test_database_is_shared_restricted_and_left(users: list[User], cluster: Cluster) -> None:
@@ -1362,7 +1380,7 @@ def test_database_is_shared_restricted_and_left(users: list[User], cluster: Clus
         assert by_name(laptop("remove_subscriber", peer="phone"), "right") == {"laptop": "write"}
         assert_refused(laptop.fails("remove_subscriber", peer="no one?"), "no_member")
         phone("unsubscribe", force=True)
-        assert phone("subscribe", ticket=laptop("share", read_only=True))["right"] == "read"
+        assert phone("subscribe", ticket=laptop("share", read_only=True), merge=True)["right"] == "read"
         laptop("pause")
         assert_refused(laptop.fails("unsubscribe"), "would_lose")
         laptop("unsubscribe", force=True)
@@ -1370,10 +1388,10 @@ def test_database_is_shared_restricted_and_left(users: list[User], cluster: Clus
     on_two_peers(users, cluster, case)
 
 
-def test_peer_moves_to_a_new_owned_group(users: list[User], cluster: Cluster) -> None:
+def test_peer_moves_to_a_new_group(users: list[User], cluster: Cluster) -> None:
     def case(laptop: Remote, phone: Remote) -> None:
-        phone("subscribe", ticket=laptop("share"))
-        ticket = laptop("share", new_group=True, owned=True)
+        phone("subscribe", ticket=laptop("share"), merge=True)
+        ticket = laptop("share", new_group=True)
         phone("put", "/late", b"")
         assert_refused(phone.fails("subscribe", ticket=ticket, leave_group=True), "would_lose")
         status = phone("subscribe", ticket=ticket, leave_group=True, set_aside=True)
@@ -1440,7 +1458,7 @@ def test_subscribing_waits_for_a_connected_peer_to_confirm(users: list[User], cl
         assert (error.code, error.retry) == ("not_caught_up", True)
 
     laptop, phone = start_peer(cluster, "laptop"), start_peer(cluster, "phone")
-    phone.cli("subscribe", laptop.cli("share", "default").strip())
+    phone.cli("subscribe", laptop.cli("share", "default").strip(), "--merge")
     assert laptop.process
     with frozen(laptop.process), meanwhile(users, case):
         pass
@@ -1859,7 +1877,7 @@ def test_lock_cancelled_on_a_peer_is_freed_while_its_barrier_cannot_be_met(
     laptop, phone = cluster.add(ADMIN_TOKEN), start_peer(cluster, "phone")
     laptop.flags += ["--durability", "require(2)"]
     laptop.start(command="peer")
-    laptop.cli("subscribe", phone.cli("share", "default").strip())
+    laptop.cli("subscribe", phone.cli("share", "default").strip(), "--merge")
     assert phone.process
     with frozen(phone.process), meanwhile(cancellers, case):
         pass

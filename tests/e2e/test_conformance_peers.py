@@ -73,13 +73,13 @@ def test_map_reports_a_losing_sibling_only_on_request(driver: Driver, node: Node
 def test_ticket_says_from_where_it_works(driver: Driver, cluster: Cluster) -> None:
     ticket, reach = connect(driver, cluster.peer("laptop"))("share_with_reach")
     assert reach.splitlines()[0] == "the ticket works only on this machine, while this node is running"
-    assert connect(driver, cluster.peer("phone"))("subscribe", ticket=ticket)["caught_up"]
+    assert connect(driver, cluster.peer("phone"))("subscribe", ticket=ticket, merge=True)["caught_up"]
 
 
 def test_peer_waits_to_receive_and_to_send(driver: Driver, cluster: Cluster) -> None:
     laptop, phone = cluster.peer("laptop"), cluster.peer("phone")
     db = connect(driver, phone)
-    db("subscribe", ticket=laptop.cli("share", "default").strip())
+    db("subscribe", ticket=laptop.cli("share", "default").strip(), merge=True)
     db("pause")
     laptop.put("/theirs", b"1")
     db("put", "/ours", b"2")
@@ -103,7 +103,7 @@ def test_sole_writer_and_reader_wait_for_each_other(driver: Driver, cluster: Clu
     ticket = writer("share", read_only=True)
     writer("put", "/alone", b"v")
     writer("wait_synced", timeout_ms=LONG_MS)
-    reader("subscribe", ticket=ticket)
+    reader("subscribe", ticket=ticket, merge=True)
     for index, db in enumerate([writer, reader]):
         writer("put", f"/{index}", b"v")
         db("wait_synced", timeout_ms=LONG_MS)

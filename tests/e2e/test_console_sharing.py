@@ -2,11 +2,15 @@
 
 import re
 import textwrap
+from pathlib import Path
 
 from playwright.sync_api import Locator, Page, Route, expect
 
 from cluster import ADMIN_TOKEN, BINARY, Cluster, Node, run, wait_until
 from console import button, confirm, draft, entries, group, link, region, sign_in, visit
+
+# A group without an owner.
+GOLDEN_GROUP = Path(__file__).parents[1] / "golden/c3fb775d/group"
 
 
 def peer_id(node: Node) -> str:
@@ -99,10 +103,22 @@ def test_own_values_enter_a_group_only_with_merge(page: Page, cluster: Cluster) 
     laptop, phone = cluster.peer("laptop"), cluster.peer("phone")
     phone.put("/own", b"v")
     dialog = subscribe(page, phone, laptop.cli("share", "default"))
-    expect(dialog.get_by_role("alert")).to_contain_text("has its own database")
+    expect(dialog).to_contain_text("has its own database")
     dialog.get_by_label("--merge").check()
     button(dialog, "Subscribe").click()
     wait_until(lambda: laptop.get("/own").ok)
+
+
+def test_reader_confirms_a_ticket_for_its_empty_default(page: Page, cluster: Cluster) -> None:
+    laptop, phone = cluster.peer("laptop"), cluster.peer("phone")
+    laptop.put("/theirs", b"v")
+    dialog = subscribe(page, phone, laptop.cli("share", "default", "--read-only"))
+    expect(dialog).to_contain_text("Its group would get everything")
+    expect(dialog).to_contain_text("Ask the issuer to share under another name")
+    assert not phone.json("GET", "subscribers")["has_tickets"]
+    dialog.get_by_label("--merge").check()
+    button(dialog, "Subscribe").click()
+    wait_until(lambda: phone.get("/theirs").ok)
 
 
 def test_sharing_leaves_listed_peers_only_after_a_confirmation(page: Page, cluster: Cluster) -> None:
@@ -344,69 +360,70 @@ def test_new_peer_is_shown_how_to_begin_and_later_opens_on_its_data(page: Page, 
 def test_ticket_is_described_before_it_is_used(page: Page, cluster: Cluster) -> None:
     laptop, phone = cluster.peer("laptop"), cluster.peer("phone")
     plain = laptop.cli("share", "notes").strip()
-    owned = laptop.cli("share", "photos-of-the-whole-smith-family", "--owned", "--read-only").strip()
+    photos = laptop.cli("share", "photos-of-the-whole-smith-family", "--read-only").strip()
     laptop.cli("share", "moved")
     moved = laptop.cli("share", "moved", "--new-group")
     personal = laptop.cli("share", "personal", "--peer", peer_id(phone))
-    mailed = "Join me:\n> K" + "\n> ".join(textwrap.wrap(owned[1:], 40)) + "\nBye"
+    mailed = "Join me:\n> K" + "\n> ".join(textwrap.wrap(photos[1:], 40)) + "\nBye"
     visit(page, phone)
     button(page, "Subscribe").click()
     dialog = page.get_by_role("dialog")
     text = dialog.get_by_role("textbox")
-    for wrong, reason in [(plain[:60], "incomplete"), (f"{plain} {owned}", "several"), ("kvdbticket9_AA", "newer")]:
+    for wrong, reason in [(plain[:60], "incomplete"), (f"{plain} {photos}", "several"), ("kvdbticket9_AA", "newer")]:
         text.fill(wrong)
         expect(dialog.get_by_role("status").first).to_contain_text(reason)
         button(dialog, "Subscribe").click()
         expect(dialog.get_by_role("alert").filter(has_text="Nothing was written")).to_contain_text(reason)
 
-    everyone = "Every device that may write"
-    for ticket, database, right, inviter in [
-        (plain, "notes", "read and write", everyone),
-        (moved, "moved", "read and write", everyone),
-        (personal, "personal", "read and write", everyone),
-        (mailed, "photos-of-the-whole-smith-family", "read-only", "Only that device"),
+    facts = region(page, "This ticket").locator("dd")
+    text.fill((GOLDEN_GROUP / "tickets/write").read_text())
+    expect(facts.last).to_have_text("Every device that may write")
+    for ticket, database, right in [
+        (plain, "notes", "read and write"),
+        (moved, "moved", "read and write"),
+        (personal, "personal", "read and write"),
+        (mailed, "photos-of-the-whole-smith-family", "read-only"),
     ]:
         text.fill(ticket)
-        expect(region(page, "This ticket").locator("dd")).to_have_text([database, peer_id(laptop), right, inviter])
+        expect(facts).to_have_text([database, peer_id(laptop), right, "Only that device"])
     expect(dialog.get_by_role("checkbox")).to_have_count(0)
     assert [it["name"] for it in phone.json("GET", "/v1/databases")["databases"]] == ["default"]
     button(dialog, "Subscribe").click()
     expect(page.get_by_text("Subscribed to photos-of-the-whole-smith-family")).to_be_visible()
 
 
-def test_only_the_owner_gets_the_controls_of_an_owned_group(page: Page, cluster: Cluster) -> None:
+def test_only_the_owner_gets_the_controls_of_its_group(page: Page, cluster: Cluster) -> None:
     laptop, phone = cluster.peer("laptop"), cluster.peer("phone")
     visit(page, laptop)
     button(page, "Share").click()
     page.get_by_role("textbox", name="Database").fill("notes")
-    expect(page.get_by_label("Only this device")).to_be_checked()
+    expect(page.get_by_label("Number of devices")).to_have_value("1")
+    page.get_by_label("Number of devices").fill("3")
     button(page, "Create ticket").click()
     phone.cli("subscribe", page.get_by_label("This secret").input_value())
     button(page, "Close").click()
     expect(page.get_by_text("This device owns notes")).to_be_visible()
+    expect(region(page, "Tickets").get_by_role("cell").nth(2)).to_have_text("2")
     expect(subscriber(page, "phone").get_by_role("button")).to_have_text(["Remove", "Make read-only"])
 
     visit(page, phone, view="subscribers", db="notes")
-    expect(page.get_by_text("laptop owns notes")).to_be_visible()
+    expect(page.get_by_text("laptop owns notes")).to_contain_text("--new-group")
     expect(subscriber(page, "laptop")).to_contain_text("owner")
     expect(subscriber(page, "phone")).to_contain_text("read and write")
     expect(region(page, "Subscribers").get_by_role("button")).to_have_text(["Pause", "Unsubscribe"])
     expect(region(page, "Tickets")).to_have_count(0)
 
 
-def test_group_without_an_owner_stays_so_at_its_next_ticket(page: Page, cluster: Cluster) -> None:
-    laptop = cluster.peer("laptop")
-    visit(page, laptop)
-    button(page, "Share").click()
-    page.get_by_role("textbox", name="Database").fill("default")
-    page.get_by_label("Only this device").uncheck()
-    button(page, "Create ticket").click()
-    button(page.get_by_role("dialog", name="Ticket for default"), "Close").click()
+def test_every_writer_gets_the_controls_of_a_group_without_an_owner(page: Page, cluster: Cluster) -> None:
+    def drop_owner(route: Route) -> None:
+        route.fulfill(json={name: value for name, value in route.fetch().json().items() if name != "owner"})
+
+    _, phone = group(cluster, "laptop", "phone")
+    page.route("**/subscribers", drop_owner)
+    visit(page, phone, view="subscribers")
     expect(page.get_by_text("default has no owner")).to_be_visible()
-    button(page, "Share").click()
-    expect(page.get_by_label("Only this device")).to_be_hidden()
-    button(page, "Create ticket").click()
-    expect(page.get_by_label("This secret")).to_have_value(re.compile("^kvdbticket1_"))
+    expect(subscriber(page, "laptop").get_by_role("button")).to_have_text(["Remove", "Make read-only"])
+    page.unroute_all(behavior="ignoreErrors")
 
 
 def test_conflict_shows_the_devices_and_the_changed_words(page: Page, cluster: Cluster) -> None:

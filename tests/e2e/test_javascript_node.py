@@ -208,7 +208,7 @@ def test_peer_reports_the_reach_of_its_ticket_and_waits_until_it_has_synced(laun
     laptop, phone, application = cluster.peer("laptop"), cluster.peer("phone"), launch()
     shared = application(f'db = kvdb.connect("{laptop.url}"); return db.share()')
     assert "works only on this machine" in shared["reach"]
-    phone.cli("subscribe", shared["ticket"])
+    phone.cli("subscribe", shared["ticket"], "--merge")
     assert "paused" in application('await db.pause(); await db.put("/laptop", ""); await db.waitSynced()')
     phone.put("/phone", b"")
     laptop.json("POST", "/v1/subscriptions", json={"ticket_or_name": "default"})

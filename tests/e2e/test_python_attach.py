@@ -315,7 +315,7 @@ with subprocess.Popen(["kvdb", "peer", f"--data-dir={sys.argv[1]}"], stdout=subp
     try:
         assert other.stdout.readline().startswith(b"ready ")
         a, b, again = ThreadPoolExecutor().map(kvdb.start_peer, [f"{sys.argv[1]}-{name}" for name in "aba"])
-        b.subscribe(a.share())
+        b.subscribe(a.share(), merge=True)
         again.put("/k", "v")
         b.wait_synced(60)
         assert b.get("/k")

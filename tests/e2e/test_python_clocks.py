@@ -39,7 +39,7 @@ def peer(cluster: Cluster) -> Skewed:
     absent.start(command="peer")
     peer.node.put("/t", b"", ttl_ms=600_000)
     with kvdb.Client(peer.node.url) as db, kvdb.Client(absent.url) as other:
-        other.subscribe(db.share(), timeout=TIMEOUT)
+        other.subscribe(db.share(), merge=True, timeout=TIMEOUT)
         db.wait_sent(TIMEOUT)
     absent.kill()
     return peer

@@ -405,7 +405,7 @@ def test_two_programs_with_default_peers_run_side_by_side_and_print_nothing(dire
     script = """
 import sys, kvdb
 with kvdb.start_peer(sys.argv[1] + "/a") as a, kvdb.start_peer(sys.argv[1] + "/b") as b:
-    b.subscribe(a.share())
+    b.subscribe(a.share(), merge=True)
     a.put("/k", "v", durability="require(2)")
 """
     isolated = ["unshare", "--net", "sh", "-c", f'{program("ip")} link set lo up && exec "$@"', "sh"]

@@ -264,7 +264,7 @@ export class Client {
     return trash.emptyTrash(this.#transport);
   }
 
-  /** Returns a secret ticket with which other peers can subscribe to this database, and says from where it works. */
+  /** Returns a secret ticket with which one peer, or `uses` peers, can subscribe to this database, and says from where it works. */
   async share(options: groups.ShareOptions = {}): Promise<groups.Shared> {
     return groups.share(this.#transport, options);
   }
@@ -309,7 +309,7 @@ export class Client {
     return (await groups.askPeer<{ tickets: groups.IssuedTicket[] }>(this.#transport, call)).tickets;
   }
 
-  /** Revokes any writer's ticket by its text, or one of the server's by its id. The nodes that it has admitted stay. */
+  /** Revokes a ticket by its text or its id. The nodes that it has admitted stay. */
   async revokeTicket(ticketOrId: string): Promise<groups.Subscription> {
     const body = jsonBody({ ticket_or_id: ticketOrId });
     return groups.askPeer(this.#transport, { method: "POST", route: "revoke-ticket", body });

@@ -11,9 +11,9 @@ const OPTIONS: Partial<Record<string, string>> = {
   "--leave-peers": "leavePeers: true",
   "--merge": "merge: true",
   "--new-group": "newGroup: true",
-  "--owned": "owned: true",
   "--peer": "peer",
   "--set-aside": "setAside: true",
+  "--uses": "uses",
 };
 
 /** A failed call. */

@@ -19,9 +19,14 @@ export interface ShareOptions extends Cancellable {
   readOnly?: boolean;
   /** How long the ticket admits nodes; by default a day. */
   ttlMs?: number;
-  /** Admit the node with this peer id at once. The ticket is then only for it, and needs no connection. */
+  /** How many nodes the ticket admits; by default one. */
+  uses?: number;
+  /**
+   * Admit the node with this peer id at once. The ticket is then only for it, and needs no connection. With an address before
+   * the id, as in `/ip4/203.0.113.7/tcp/7071/p2p/ID`, the server dials the node there from now on.
+   */
   peer?: string;
-  /** Found the group as its owner, which alone admits, restricts, removes and purges. */
+  /** Has no effect, since every new group has an owner. */
   owned?: boolean;
   /** Leave the present group, and found a new one from this copy. */
   newGroup?: boolean;
@@ -42,7 +47,7 @@ export interface WaitOptions extends Cancellable {
 }
 
 export interface SubscribeOptions extends WaitOptions {
-  /** Add the server's own values under that name to the group's. */
+  /** Add the server's own values under that name to the group's. A ticket for the database `default` always needs this. */
   merge?: boolean;
   /** Move the server's copy from its present group to the ticket's. */
   leaveGroup?: boolean;
@@ -55,6 +60,8 @@ export interface IssuedTicket {
   id: string;
   right: "write" | "read";
   expiresMs: number;
+  /** How many further nodes it admits. A ticket of release 0.8.0 or earlier lacks this, and admits any number. */
+  usesLeft?: number;
 }
 
 export interface Subscriber {
@@ -110,10 +117,11 @@ function within<T>(transport: Transport, ms: number, call: Call): Promise<T | nu
 }
 
 export async function share(transport: Transport, options: ShareOptions): Promise<Shared> {
-  checkOptions(options, ["readOnly", "ttlMs", "peer", "owned", "newGroup", "leavePeers", "signal"]);
+  checkOptions(options, ["readOnly", "ttlMs", "uses", "peer", "owned", "newGroup", "leavePeers", "signal"]);
   const body = jsonBody({
     database: transport.database,
     read_only: options.readOnly,
+    uses: options.uses,
     peer_id: options.peer,
     owned: options.owned,
     new_group: options.newGroup,

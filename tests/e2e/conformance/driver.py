@@ -35,8 +35,8 @@ A request has an `op`, and `on` names the object to call. A result with a `handl
 | | conflicts: key after limit READ | [[key, number of siblings]] |
 | | count_siblings: key | The counts from each read that has one, such as get, head, a listing of `/` and a watch |
 | | author_names: key | The name of each sibling's author |
-| | share: read_only ttl_ms peer owned new_group; pause; unsubscribe: force | The ticket; null |
-| | tickets; revoke_ticket: ticket | [{id, right, expires_ms}]; the subscription |
+| | share: read_only ttl_ms uses peer owned new_group; pause; unsubscribe: force | The ticket; null |
+| | tickets; revoke_ticket: ticket | [{id, right, expires_ms, uses_left}]; the subscription |
 | | subscribe: ticket merge leave_group set_aside timeout_ms; subscribers; make_read_only, remove_subscriber: peer | The subscription |
 | | trash: key exact; empty_trash | [{key, value, loss, change, remover_name}]; the number of values |
 | | undo, undo_prefix: key since_ms within_ms change overwrite | {restored, unchanged, skipped, …} |

@@ -176,6 +176,7 @@ fn on_group(
             share.owned = request.flag("owned");
             share.new_group = request.flag("new_group");
             share.ttl_ms = request.get("ttl_ms");
+            share.uses = request.get("uses");
             share.peer_id = request.get("peer");
             json!(admin.share(&share)?.ticket)
         }

@@ -36,7 +36,7 @@ def test_start_peer_shares_with_a_linux_peer(cluster: Cluster, tmp_path: Path) -
     linux.put("/linux", b"1")
     code = """
         with kvdb.start_peer(sys.argv[1], listen="127.0.0.1:0") as db:
-            db.subscribe(sys.argv[2], timeout=60)
+            db.subscribe(sys.argv[2], merge=True, timeout=60)
             assert db.get("/linux").value == b"1"
             db.put("/windows", "2", durability="require(2)")
         assert db._process.status == 0

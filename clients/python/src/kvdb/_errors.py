@@ -13,9 +13,9 @@ OPTIONS = {
     "--leave-peers": "leave_peers=True",
     "--merge": "merge=True",
     "--new-group": "new_group=True",
-    "--owned": "owned=True",
     "--peer": "peer",
     "--set-aside": "set_aside=True",
+    "--uses": "uses",
 }
 
 

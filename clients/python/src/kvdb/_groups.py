@@ -34,11 +34,16 @@ class Ticket(str):
 
 @dataclass(frozen=True, slots=True)
 class IssuedTicket:
-    """A ticket without its secret. `right` is `write` or `read`, and `expires_ms` is in Unix ms."""
+    """A ticket without its secret. `right` is `write` or `read`, and `expires_ms` is in Unix ms.
+
+    `uses_left` counts the further nodes that it admits. It is None for a ticket of release 0.8.0 or earlier, which admits any
+    number.
+    """
 
     id: str
     right: str
     expires_ms: int
+    uses_left: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,24 +132,29 @@ class Groups:
         *,
         read_only: bool = False,
         ttl: Duration | None = None,
+        uses: int | None = None,
         leave_peers: bool = False,
         peer: str | None = None,
         owned: bool = False,
         new_group: bool = False,
     ) -> Ticket:
-        """Returns a secret ticket, with which any number of nodes can subscribe to this database for `ttl`, or a day.
+        """Returns a secret ticket, with which one node, or `uses` nodes, can subscribe to this database within `ttl`, or a day.
 
-        The server, or another writer that the ticket names, must be reachable when it is used. The ticket is a `str`, and
-        its attribute `reach` says from which networks it works.
+        The server must be reachable when the ticket is used. The ticket is a `str`, and its attribute `reach` says from which
+        networks it works.
 
-        With `peer`, the node of that peer id is admitted at once, and the ticket is only for it and needs no connection.
+        With `peer`, the node of that peer id is admitted at once, and the ticket is only for it and needs no connection. With
+        an address before the id, as in `/ip4/203.0.113.7/tcp/7071/p2p/ID`, the server dials the node there from now on.
         If the database syncs with peers that have no ticket, sharing ends that, which `leave_peers` must confirm.
 
-        With `owned`, the server founds the group as its owner, which alone admits, restricts, removes and purges. With
-        `new_group`, it leaves its group and founds a new one from its copy, also as a reader or a removed node.
+        The server that first shares a database owns its group: only it admits, restricts, removes and purges. So `owned` has
+        no effect. With `new_group`, the server leaves its group and founds a new one from its copy, also as a reader or a
+        removed node.
         """
         request: dict[str, object] = {"read_only": read_only, "ttl_ms": ttl_ms(ttl), "leave_peers": leave_peers}
         request |= given(owned=owned, new_group=new_group)
+        if uses is not None:
+            request["uses"] = uses
         if peer is not None:
             request["peer_id"] = peer
         shared = await self._ask_peer("POST", "/v1/tickets", body={"database": self._transport.database, **request})
@@ -155,10 +165,10 @@ class Groups:
     async def tickets(self) -> Sequence[IssuedTicket]:
         """Lists the valid tickets that the server has issued for this database, oldest first."""
         listed = await self._ask_peer("GET", "tickets")
-        return [IssuedTicket(it["id"], it["right"], it["expires_ms"]) for it in listed["tickets"]]
+        return [IssuedTicket(it["id"], it["right"], it["expires_ms"], it.get("uses_left")) for it in listed["tickets"]]
 
     async def revoke_ticket(self, ticket_or_id: str) -> Subscription:
-        """Revokes any writer's ticket by its text, or one of the server's by its id. The nodes that it has admitted stay."""
+        """Revokes a ticket by its text or its id. The nodes that it has admitted stay."""
         return decode_subscription(await self._ask_peer("POST", "revoke-ticket", body={"ticket_or_id": ticket_or_id}))
 
     async def subscribe(
@@ -173,8 +183,10 @@ class Groups:
         """Subscribes to a ticket's database, or resumes this one after `pause` or `unsubscribe`, and waits to catch up.
 
         A text that is no ticket is taken as the name of a database. The client keeps using its own database; the result
-        names the ticket's. With `merge`, the server's own
-        values under that name become the group's. After `timeout`, or at an obstacle, the call raises an `Error`
+        names the ticket's. With `merge`, the server's own values under that name become the group's. A ticket for the
+        database `default` always needs `merge`, unless the server already shares that.
+
+        After `timeout`, or at an obstacle, the call raises an `Error`
         with the code `not_caught_up`, and the download continues. If the server already has the ticket's database and
         reaches no subscriber, the call returns with `caught_up` false.
 

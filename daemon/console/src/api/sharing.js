@@ -11,7 +11,7 @@ const CHANGE_TIMEOUT_MS = 120_000;
  * @typedef {{database: string, has_tickets: boolean, right: string, state: string, caught_up: boolean,
  *   missing_blocks: number, refused_blocks: number, unsent_blocks: number, obstacle?: string, owner?: string,
  *   subscribers: Subscriber[]}} Subscription
- * @typedef {{id: string, right: string, expires_ms: number}} IssuedTicket
+ * @typedef {{id: string, right: string, expires_ms: number, uses_left?: number}} IssuedTicket
  * @typedef {{database: string, ticket: string, notes?: string[]}} Shared
  */
 
@@ -32,7 +32,7 @@ export const listTickets = (database, signal) => getJson(path(database, "tickets
 
 /**
  * @type {(request: {database: string, read_only: boolean, ttl_ms: number, leave_peers: boolean,
- *   owned: boolean}) => Promise<Shared>}
+ *   uses: number}) => Promise<Shared>}
  */
 export const share = (request) => change("POST", "v1/tickets", request);
 

@@ -37,7 +37,7 @@ type request struct {
 	Siblings                              bool
 	Regex                                 *string
 	Delimiter, Paged                      bool
-	Limit                                 int
+	Limit, Uses                           int
 	Amount                                int64
 
 	ReadOnly bool    `json:"read_only"`
@@ -140,6 +140,7 @@ func (r request) options() (options []kvdb.Option) {
 		}
 	}
 	flag(r.ReadOnly, kvdb.ReadOnly())
+	flag(r.Uses > 0, kvdb.Uses(r.Uses))
 	flag(r.Owned, kvdb.Owned())
 	flag(r.NewGroup, kvdb.NewGroup())
 	flag(r.Leave, kvdb.LeaveGroup())

@@ -58,7 +58,7 @@ async function load(context) {
     problem && notice("warning", withCode(problem)),
     unheardNotices(found, session, requestedMs),
     card("Subscribers", subscriptionControls(found, session.isAdmin), body),
-    has_tickets && muted(whoGoverns(found, session)),
+    has_tickets && muted(withCode(whoGoverns(found, session))),
     !has_tickets && muted("Without tickets, peers sync through a network key or an allow list."),
     manages && ticketsCard(database, (await listTickets(database, signal)).tickets, session),
   ];
@@ -69,7 +69,9 @@ function whoGoverns({ database, owner, subscribers }, session) {
   if (!owner) return `${database} has no owner. Every device that may write can also invite and remove the others.`;
   const name = session.nameOf(owner, subscribers.find(({ peer_id }) => peer_id === owner)?.name);
   const subject = owner === session.node?.peer_id ? "This device" : name;
-  return `${subject} owns ${database}. Only the owner can invite devices, remove them or make them read-only.`;
+  const rule = `${subject} owns ${database}. Only the owner can invite devices, remove them or make them read-only.`;
+  if (owner === session.node?.peer_id) return rule;
+  return `${rule} If the owner is lost, found a new group with \`kvdb share ${database} --new-group\`.`;
 }
 
 /** @type {(context: Context, hint?: string) => Child[]} */

@@ -15,6 +15,8 @@ import { RIGHTS } from "./subscribers.js";
 
 const SALVAGE = "in the folder `salvage` of its data directory";
 const UNDO_HINT = "If this device was removed or made read-only, its later changes are undone unless they are added.";
+const DEFAULT_WARNING =
+  "This ticket is for the database default. Its group would get everything that this device writes without naming a database.";
 
 /** @param {Session} session */
 export function openSubscribe(session) {
@@ -22,18 +24,26 @@ export function openSubscribe(session) {
   const text = h("textarea", { required: true, rows: 4, spellcheck: "false", placeholder: "kvdbticket…" });
   const merge = h("input", { type: "checkbox" });
   const mergeField = checkField(merge, "Add this device's own data to the shared data (`--merge`)");
+  const mergeDefault = h("input", { type: "checkbox" });
+  const defaultField = checkField(mergeDefault, "Share this device's database default, with its data (`--merge`)");
   const summary = h("div", { role: "status" });
   const ownData = h("div", { class: "stack" });
   const progress = h("div", { role: "status" });
   /** @type {Promise<Subscription | null>} This node's present copy of the ticket's database. */
   let copy = Promise.resolve(null);
 
-  /** @type {(database: string, mayWrite: boolean) => Promise<void>} */
-  async function showOwnData(database, mayWrite) {
+  /** @type {(database: string, ticket: Ticket | null) => Promise<void>} */
+  async function showOwnData(database, ticket) {
+    const mayWrite = ticket?.right !== "read";
     const request = readSubscription(database).catch(() => null);
     copy = request;
     const found = await request;
-    if (copy !== request || !found) return;
+    if (copy !== request) return;
+    if (ticket && database === "default" && (!found?.has_tickets || found.state === "left")) {
+      ownData.replaceChildren(notice("warning", DEFAULT_WARNING), defaultField);
+      return;
+    }
+    if (!found) return;
     const refused = refusedWrites(found);
     const hasOwn = !found.has_tickets && found.state !== "left" && session.keyCounts.get(database) !== 0;
     const advice = mayWrite ? "Unless you tick the box, they are undone." : "A read-only ticket undoes them.";
@@ -56,6 +66,7 @@ export function openSubscribe(session) {
   text.oninput = () => {
     // The consent was for the previous ticket's group.
     merge.checked = false;
+    mergeDefault.checked = false;
     copy = Promise.resolve(null);
     ownData.replaceChildren();
     try {
@@ -64,7 +75,7 @@ export function openSubscribe(session) {
       const hint = "This is not a ticket. You can also enter the name of a database that this device has left.";
       render(summary, ticket ? ticketFacts(ticket, session) : name && muted(hint));
       // Other text may be part of a secret, which must stay out of URLs.
-      if (ticket || session.databases.includes(name)) showOwnData(ticket?.database ?? name, ticket?.right !== "read");
+      if (ticket || session.databases.includes(name)) showOwnData(ticket?.database ?? name, ticket);
     } catch (error) {
       render(summary, notice("warning", describe(error)));
     }
@@ -76,7 +87,7 @@ export function openSubscribe(session) {
     action: h("button", { class: "primary" }, "Subscribe"),
     async submit() {
       const sent = text.value;
-      const merges = merge.checked;
+      const merges = merge.checked || mergeDefault.checked;
       // Throws for a ticket that the dialog could not describe.
       readTicket(sent);
       const before = await copy;
@@ -85,7 +96,8 @@ export function openSubscribe(session) {
       const { database, refused_blocks } = await subscribe(sent, merges)
         .catch((error) => {
           // The node knows of own data that the console does not count, such as deleted keys.
-          if (describe(error).includes("`--merge`") && !mergeField.isConnected) ownData.append(mergeField);
+          const isOffered = mergeField.isConnected || defaultField.isConnected;
+          if (describe(error).includes("`--merge`") && !isOffered) ownData.append(mergeField);
           throw error;
         })
         .finally(() => render(progress));

@@ -2,7 +2,7 @@
 
 /** @import { Session } from "../../api/session.js" */
 /** @import { IssuedTicket, Shared } from "../../api/sharing.js" */
-import { readSubscription, revokeTicket, share } from "../../api/sharing.js";
+import { revokeTicket, share } from "../../api/sharing.js";
 import { openDialog } from "../../components/dialog.js";
 import { describe, toast } from "../../components/feedback.js";
 import { button, card, checkField, empty, facts, field, muted, table, withCode } from "../../components/widgets.js";
@@ -12,14 +12,16 @@ import { navigate } from "../../lib/route.js";
 import { RIGHTS, unaware } from "./subscribers.js";
 
 const HOUR_MS = 3_600_000;
+const MAX_USES = 1000;
 
 /** @type {(database: string, tickets: IssuedTicket[], session: Session) => HTMLElement} */
 export function ticketsCard(database, tickets, session) {
-  const rows = tickets.map(({ id, right, expires_ms }) => ({
+  const rows = tickets.map(({ id, right, uses_left, expires_ms }) => ({
     key: id,
     cells: [
       h("code", {}, id),
       RIGHTS[right] ?? right,
+      `${uses_left ?? "any"}`,
       date(expires_ms),
       button("Revoke", () => confirmRevoke(database, id, session), "danger"),
     ],
@@ -28,7 +30,7 @@ export function ticketsCard(database, tickets, session) {
   return card(
     "Tickets",
     muted("Created on this device"),
-    rows.length > 0 ? h("div", { class: "tickets" }, table(["Id", "Right", "Expires", ""], rows)) : none,
+    rows.length > 0 ? h("div", { class: "tickets" }, table(["Id", "Right", "Uses left", "Expires", ""], rows)) : none,
   );
 }
 
@@ -48,26 +50,11 @@ export function openShare(selected, session) {
   const database = h("input", { required: true, value: selected, placeholder: "such as smith-notes" });
   const contents = h("p", { role: "status" }, whatIsShared(selected, session));
   const hours = h("input", { required: true, type: "number", min: 1, max: 365 * 24, value: 24 });
+  const uses = h("input", { required: true, type: "number", min: 1, max: MAX_USES, value: 1 });
   const readOnly = h("input", { type: "checkbox" });
   const leavePeers = h("input", { type: "checkbox" });
   const override = h("div");
-  const owned = h("input", { type: "checkbox", checked: true });
-  const ownership = h(
-    "div",
-    { class: "field", hidden: true },
-    checkField(owned, "Only this device can invite and remove others"),
-    muted("Choose this if you share with other people, or if a device may be stolen. The first ticket decides it."),
-  );
-  /** Only the first ticket of a database founds a group. */
-  async function foundsGroup() {
-    const name = database.value.trim();
-    const found = name ? await readSubscription(name).catch(() => null) : null;
-    if (name === database.value.trim()) ownership.hidden = Boolean(found?.has_tickets);
-    return !found?.has_tickets;
-  }
-  foundsGroup();
   database.oninput = () => {
-    foundsGroup();
     render(contents, whatIsShared(database.value.trim(), session));
     leavePeers.checked = false;
     override.replaceChildren();
@@ -78,21 +65,21 @@ export function openShare(selected, session) {
       field("Database", database),
       contents,
       muted("Choose a name that the other devices do not use yet."),
+      field("Number of devices that can join with the ticket", uses),
       field("Hours for which the ticket works", hours),
       checkField(readOnly, "Read-only: devices that join with this ticket cannot change anything"),
-      ownership,
+      muted("The device that first shares a database owns it. Only the owner can invite and remove others."),
       override,
     ],
     action: h("button", { class: "primary" }, "Create ticket"),
     async submit() {
       const read_only = readOnly.checked;
-      const founds = await foundsGroup();
       const shared = await share({
         database: database.value.trim(),
         read_only,
         ttl_ms: hours.valueAsNumber * HOUR_MS,
         leave_peers: leavePeers.checked,
-        owned: founds && owned.checked,
+        uses: uses.valueAsNumber,
       }).catch((error) => {
         if (describe(error).includes("`--leave-peers`"))
           override.replaceChildren(
@@ -112,7 +99,7 @@ function showTicket({ database, ticket, notes = [] }, right, session) {
   openDialog({
     title: `Ticket for ${database} (${RIGHTS[right]})`,
     body: [
-      field("This secret is shown only once, and lets anyone who has it join", text),
+      field("This secret is shown only once, and admits whoever uses it first", text),
       h("p", {}, withCode("On the other device, choose Sharing and Subscribe, or run `kvdb subscribe TICKET`.")),
       facts({ "This device's id": h("code", {}, session.node?.peer_id) }),
       ...notes.map((note) => muted(withCode(describe(note)))),
@@ -133,19 +120,12 @@ function showTicket({ database, ticket, notes = [] }, right, session) {
 function confirmRevoke(database, id, session) {
   openDialog({
     title: "Revoke ticket",
-    body: [
-      h(
-        "p",
-        {},
-        "Revoke ",
-        h("code", {}, id),
-        "? The devices that it has admitted stay, and another writer still accepts it until it hears of this.",
-      ),
-    ],
+    body: [h("p", {}, "Revoke ", h("code", {}, id), "? The devices that it has admitted stay.")],
     action: h("button", { class: "danger" }, "Revoke"),
     async submit() {
-      const { subscribers } = await revokeTicket(database, id);
-      const writers = subscribers.filter(({ right }) => right === "write");
+      const { subscribers, owner } = await revokeTicket(database, id);
+      // Without an owner, other writers redeem the tickets of release 0.8.0.
+      const writers = subscribers.filter(({ right }) => right === "write" && !owner);
       toast("ok", `Revoked the ticket${unaware(writers, session)}`);
     },
   });

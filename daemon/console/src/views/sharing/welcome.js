@@ -29,9 +29,9 @@ export function welcome({ session }) {
       { class: "columns" },
       way(
         "Start on this device",
-        "Name a new database. You get a ticket: a secret line of text that lets your other devices, or other people, join.",
+        "Name a new database. You get a ticket: a secret line of text that lets another device of yours, or of somebody else, join.",
         button("Share", () => openShare("", session), "primary"),
-        "or run `kvdb share notes --owned`",
+        "or run `kvdb share notes`",
       ),
       way(
         "Join another device",
