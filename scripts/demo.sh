@@ -252,8 +252,8 @@ prepare() {
   : >"$DIR/made-by-kvdb-demo"
 }
 
-# Arguments: the peer that shares, and the peer that subscribes.
-share() { run "$1" share notes | run "$2" subscribe - --timeout "${READY_SECONDS}s" >/dev/null; }
+# Arguments: the peer that shares, the peer that subscribes, and flags of `kvdb share`.
+share() { run "$1" share notes "${@:3}" | run "$2" subscribe - --timeout "${READY_SECONDS}s" >/dev/null; }
 
 share_by_ticket() {
   start_node "$LAPTOP" peer
@@ -304,11 +304,12 @@ lose_a_disk() {
   start_node "$DESKTOP" peer
   expect paid "$DESKTOP" get /rent
   note 'The desktop restarts alone, and reads "paid".'
-  show "$DESKTOP" subscribers notes --remove laptop
+  note 'The laptop owned the group, so the desktop founds a new one from its copy.'
+  prompt "$DESKTOP" share notes --new-group
   start_node "$SPARE" peer
-  share "$DESKTOP" "$SPARE"
+  share "$DESKTOP" "$SPARE" --new-group
   wait_equal 2 "$DESKTOP" "$SPARE"
-  note 'A spare machine subscribes with a new ticket, and has both keys.'
+  note 'A spare machine subscribes with that ticket, and has both keys.'
 }
 
 form_fleet() {
