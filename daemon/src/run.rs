@@ -40,6 +40,7 @@ pub struct Daemon {
     router: tokio_util::sync::DropGuard,
     /// `p2p.allow` at startup.
     allow: Option<BTreeSet<PeerId>>,
+    has_network_key: bool,
 }
 
 /// A startup failure. Nothing was modified unless the store's error says otherwise.
@@ -210,6 +211,12 @@ impl Daemon {
             server,
             redis,
             router,
+            has_network_key: config
+                .base
+                .node
+                .network
+                .as_ref()
+                .is_some_and(|it| it.network_key.is_some()),
             allow: config.base.node.network.and_then(|it| it.allow),
         })
     }
@@ -234,7 +241,8 @@ impl Daemon {
         self.server.reload(config)
     }
 
-    /// As [`Self::reload`], and a standalone node also applies `p2p.allow`. A reload never opens a node to all peers.
+    /// As [`Self::reload`], and a standalone node also applies `p2p.allow`. A reload never admits all holders of the network key,
+    /// because the new file may have replaced that key.
     pub(crate) async fn reload_with_peers(&self, config: &DaemonConfig) -> Result<(), String> {
         let node = self.node();
         let network = config.base.node.network.as_ref();
@@ -246,10 +254,14 @@ impl Daemon {
             Some(peers) if is_standalone => {
                 AllowList::check(peers).map_err(|error| error.to_string())?;
                 self.reload(config)?;
-                AllowList(node).replace(peers.clone()).await;
+                AllowList(node).replace(Some(peers.clone())).await;
             }
-            None if is_standalone && !node.is_open_to_all() => {
-                let error = "removing p2p.allow admits any peer, and needs a restart; to admit none, set it to []";
+            None if is_standalone && !self.has_network_key => {
+                self.reload(config)?;
+                AllowList(node).replace(None).await;
+            }
+            None if is_standalone && !node.admits_key_holders() => {
+                let error = "removing p2p.allow admits every node with the network key, and needs a restart; to admit none, set it to []";
                 return Err(error.to_owned());
             }
             allow => {

@@ -5,7 +5,7 @@
 //! holders including itself. The quorums intersect, so the call observes every write confirmed before it began, through any
 //! member. Stale reads and writes acknowledged by fewer than W holders are outside this guarantee.
 //!
-//! With a member list, the node's `NetworkOptions` must dial at least one member (`bootstrap`) and admit only members (`allow`).
+//! With a member list, the node's `NetworkOptions` must dial at least one member (`bootstrap`) and list the members (`allow`).
 //!
 //! ```
 //! use hoarder::fleet::{Fleet, Options, WriteOptions};

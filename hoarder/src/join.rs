@@ -1,6 +1,6 @@
 //! Founding, joining and forming private fleets without knowing any peer id in advance.
 //!
-//! Open the node with an empty [`kvdb::NetworkOptions::allow`] list. The first start records the node's fleet in its data
+//! Open the node with a network. The first start records the node's fleet in its data
 //! directory, and repeating the same call restarts the member without using the token again.
 //!
 //! ```no_run
@@ -70,9 +70,9 @@ pub struct Formation {
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum JoinError {
-    /// The node has no network, or admits any peer.
+    /// The node has no network, or admits every node that has its network key.
     #[error(
-        "a private fleet needs a network with an allow list; set `NetworkOptions::allow` to an empty set"
+        "a private fleet needs a network; with a network key, also set `NetworkOptions::allow` to an empty set"
     )]
     NotPrivate,
     /// The [`Formation`] is invalid.

@@ -22,6 +22,7 @@ pub(crate) fn attack_until_stopped(address: &str, peer: &str) {
         address,
         peer: peer.parse().expect("a peer"),
         database: DatabaseId::of(&"demo".parse().expect("a name"), 0),
+        has_key: true,
     };
     runtime().block_on(storms::attack(&target));
 }
@@ -73,7 +74,7 @@ pub(crate) fn attack(scale: &Scale, report: &mut Report) {
         let ms = |seen: &Seen| seen.p99.as_secs_f64() * 1e3;
         for _ in 0..scale.rounds.min(3) {
             // Orphans stay in the pool, so each round needs a new node.
-            let arena = Arena::start(Node::demo(), Node::demo());
+            let arena = Arena::start(Node::demo().keyed(), Node::demo().keyed());
             calm.push(ms(&arena.withstand(
                 "in peace",
                 u64::MAX,

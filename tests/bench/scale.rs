@@ -121,7 +121,7 @@ pub(crate) fn peers(scale: &Scale, report: &mut Report) {
     let mut nodes: Vec<Node> = Vec::new();
     let [(few_idle, few), (many_idle, many)] = [FEW_NODES, scale.nodes].map(|size| {
         while nodes.len() < size {
-            let mut node = Node::new(program());
+            let mut node = Node::new(program()).keyed();
             node.bootstrap(nodes.first().map(|seed| seed.peer).as_slice());
             node.start();
             nodes.push(node);

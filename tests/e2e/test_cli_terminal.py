@@ -150,7 +150,10 @@ def test_typed_purge_asks_before_it_erases_other_keys_from_the_trash(cluster: Cl
     assert node.cli("trash", "--json") == ""
 
 
-def test_recursive_delete_promises_no_undo_without_a_trash(node: Node) -> None:
+def test_recursive_delete_promises_no_undo_without_a_trash(cluster: Cluster) -> None:
+    node = cluster.add()
+    node.flags += ["--store-trash", "false"]
+    node.start()
     node.put("/a/1", b"")
     assert "undo" not in terminal(node, "rm -r /a")
     assert "trash off" in terminal(node, "status")

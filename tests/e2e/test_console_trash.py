@@ -2,7 +2,7 @@
 
 from playwright.sync_api import Page, expect
 
-from cluster import ADMIN_TOKEN, Cluster, Node, wait_until
+from cluster import ADMIN_TOKEN, Cluster, wait_until
 from console import button, confirm, entries, get_file, group, link, put_file, region, sign_in, visit
 
 
@@ -134,7 +134,10 @@ def test_read_only_subscriber_sees_its_trash_but_cannot_restore(page: Page, clus
     )
 
 
-def test_trash_is_offered_only_if_it_exists_and_the_token_may_read_it(page: Page, cluster: Cluster, node: Node) -> None:
+def test_trash_is_offered_only_if_it_exists_and_the_token_may_read_it(page: Page, cluster: Cluster) -> None:
+    node = cluster.add()
+    node.flags += ["--store-trash", "false"]
+    node.start()
     node.put("/k", b"v")
     visit(page, node, view="keys", key="/k")
     button(page, "Delete").click()

@@ -497,9 +497,9 @@ fn text(path: &Path) -> &str {
 #[test]
 fn node_restored_from_a_live_backup_converges_with_the_cluster() {
     let mut nodes = [
-        harness::Node::demo(),
-        harness::Node::demo(),
-        harness::Node::demo(),
+        harness::Node::demo().keyed(),
+        harness::Node::demo().keyed(),
+        harness::Node::demo().keyed(),
     ];
     nodes[0].start();
     let first = nodes[0].peer;
@@ -530,7 +530,7 @@ fn node_restored_from_a_live_backup_converges_with_the_cluster() {
     assert!(
         stdout(&mut nodes[0].cli(&["backup", "verify", text(backup.path())])).contains("sound: ")
     );
-    let mut fourth = harness::Node::demo();
+    let mut fourth = harness::Node::demo().keyed();
     stdout(&mut fourth.cli(&["restore", text(backup.path()), "data"]));
     std::fs::remove_file(backup.path().join("backups/00000001")).unwrap();
     let empty = fourth.client(&["backup", "verify", text(backup.path())]);

@@ -8,7 +8,7 @@ const SHORT: &str = "deadline_ms=1500";
 const LONG: &str = "deadline_ms=50000";
 
 fn pair(durability: &str) -> [Node; 2] {
-    let [mut a, mut b] = [(); 2].map(|()| Node::new(program()));
+    let [mut a, mut b] = [(); 2].map(|()| Node::new(program()).keyed());
     redis::enable(&mut a);
     a.set("KVDB_DURABILITY", durability).start();
     b.bootstrap(&[a.peer]).start();

@@ -146,7 +146,7 @@ fn one_file_carries_all_partitions() {
 #[test]
 fn import_checks_authors_and_its_blocks_reach_connected_peers() {
     let a = lone();
-    let [mut b, mut c] = [(); 2].map(|()| Node::new(program()));
+    let [mut b, mut c] = [(); 2].map(|()| Node::new(program()).keyed());
     run(&a, "put /k v", b"");
     let file = run(&a, "dag export", b"");
     c.start();

@@ -12,7 +12,11 @@ use harness::{Node, free_port, program, wait_equal, wait_for};
 use crate::support::{open_demo, put, value_at};
 
 fn three() -> [Node; 3] {
-    let mut nodes = [Node::demo(), Node::demo(), Node::demo()];
+    let mut nodes = [
+        Node::demo().keyed(),
+        Node::demo().keyed(),
+        Node::demo().keyed(),
+    ];
     let ports = nodes.each_ref().map(|node| node.peer);
     for node in &mut nodes {
         node.spawn_with(&ports);
@@ -110,10 +114,10 @@ fn node_catches_up_after_missing_100_000_writes() {
 #[test]
 #[ignore = "slow"]
 fn catch_up_resumes_after_a_kill_without_a_new_write() {
-    let mut first = Node::demo();
+    let mut first = Node::demo().keyed();
     first.start();
     first.import("/k", 0, 60_000);
-    let mut second = Node::demo();
+    let mut second = Node::demo().keyed();
     for share in [20, 50, 90] {
         second.spawn_with(&[first.peer]);
         let enough = 60_000 * share / 100;
@@ -134,8 +138,8 @@ fn catch_up_resumes_after_a_kill_without_a_new_write() {
 
 #[test]
 fn separate_nodes_converge_when_they_connect() {
-    let mut a = Node::demo();
-    let mut b = Node::demo();
+    let mut a = Node::demo().keyed();
+    let mut b = Node::demo().keyed();
     a.start();
     a.import("/a", 0, 50);
     b.start();

@@ -8,7 +8,7 @@ use crate::support::{copy_dir, seeded};
 
 #[test]
 fn nodes_outlive_their_seed_through_restarts_and_an_address_change() {
-    let [mut seed, mut b, mut c] = [(); 3].map(|()| Node::demo());
+    let [mut seed, mut b, mut c] = [(); 3].map(|()| Node::demo().keyed());
     seed.start();
     b.start_with(&[seed.peer]);
     c.start_with(&[seed.peer]);
@@ -29,7 +29,7 @@ fn nodes_outlive_their_seed_through_restarts_and_an_address_change() {
 
 #[test]
 fn peer_that_vanished_without_closing_its_connections_returns_before_pings_time_out() {
-    let mut nodes = [Node::demo(), Node::demo()];
+    let mut nodes = [Node::demo().keyed(), Node::demo().keyed()];
     // The smaller id opens the sync stream, so it must notice that the stream is dead.
     nodes.sort_by_cached_key(|node| node.init().parse::<kvdb::PeerId>().unwrap());
     let [mut survivor, mut frozen] = nodes;
@@ -38,7 +38,7 @@ fn peer_that_vanished_without_closing_its_connections_returns_before_pings_time_
     frozen.start_with(&[survivor.peer]);
     wait_equal(&[&survivor, &frozen], |keys| keys == 1);
     frozen.freeze();
-    let mut moved = Node::demo();
+    let mut moved = Node::demo().keyed();
     copy_dir(&frozen.path("data"), &moved.path("data"));
     survivor.import("/after", 0, 1);
     moved.spawn_with(&[survivor.peer]);
@@ -67,9 +67,7 @@ async fn start(network: NetworkOptions) -> (kvdb::Node, TempDir) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nodes_without_listeners_meet_through_a_relay_but_miss_one_with_discovery_off() {
-    let mut relay = DiscoveryOptions::default();
-    relay.open_relay = true;
-    let seed = open(seeded(&[]), relay).await.unwrap();
+    let seed = start(seeded(&[])).await;
     let mut options = seeded(&seed.0.dialable_addresses());
     let hidden = open(options.clone(), DiscoveryOptions::disabled())
         .await
@@ -122,6 +120,7 @@ async fn connection_errors_name_their_cause() {
         .parse()
         .unwrap();
     let mut options = seeded(&[]);
+    options.network_key = None;
     let keyless = start(options.clone()).await;
     options.listen = vec![quic.clone()];
     let error = open(options, DiscoveryOptions::default())

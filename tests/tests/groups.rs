@@ -283,6 +283,7 @@ fn ticket_gives_one_database_and_a_stranger_gets_none() {
     let [a, b, c] = peers(["a", "b", "c"]);
     let mut stranger = Node::new(program());
     stranger.set("KVDB_DATABASES", "default,notes,photos");
+    stranger.set("KVDB_P2P_ALLOW", [a.peer_id(), b.peer_id()].join(","));
     stranger.bootstrap(&[a.peer, b.peer]).spawn();
     stranger.wait_up();
     ok(&stranger, "put /stranger x");
@@ -310,7 +311,6 @@ fn ticket_gives_one_database_and_a_stranger_gets_none() {
     ] {
         assert_eq!(ok(node, &format!("ls --db {database}")), "");
     }
-    fails(&stranger, "share notes", 2, "kvdb peer");
 }
 
 #[test]
@@ -789,7 +789,6 @@ fn each_mode_refuses_the_settings_and_directories_of_another() {
     peer.stop();
     peer.args.clear();
     refused(&peer, &["peer", "--single"], "`kvdb peer` runs no fleet");
-    refused(&peer, &["run"], "kvdb: notes is shared by tickets");
     refused(&peer, &["up"], "start it with `kvdb peer`");
 
     let mut member = Node::new(program());

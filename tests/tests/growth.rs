@@ -12,9 +12,10 @@ const MAX_MORE_MIB: u64 = 32;
 
 /// A node with caches so small that they are always full.
 fn small(cache_mib: u64) -> Node {
-    let mut node = Node::demo();
+    let mut node = Node::demo().keyed();
     node.set("KVDB_STORE_BLOCK_CACHE_MIB", cache_mib.to_string())
-        .set("KVDB_STORE_WRITE_BUFFER_MIB", "16");
+        .set("KVDB_STORE_WRITE_BUFFER_MIB", "16")
+        .set("KVDB_STORE_TRASH", "false");
     node
 }
 

@@ -193,7 +193,7 @@ async fn killed_compaction_changes_no_row() {
 #[tokio::test(flavor = "multi_thread")]
 async fn killed_snapshot_install_leaves_the_old_or_the_new_state() {
     let home = TempDir::new().unwrap();
-    let mut late = harness::Node::demo();
+    let mut late = harness::Node::demo().keyed();
     let mut timer = KillTimer::new();
     let port = free_port();
     let listen = vec![loopback(port).parse().unwrap()];
@@ -240,7 +240,7 @@ async fn killed_snapshot_install_leaves_the_old_or_the_new_state() {
         timer.hit(hit);
         if hit == Hit::After {
             // Only a new node needs another snapshot.
-            late = harness::Node::demo();
+            late = harness::Node::demo().keyed();
         }
         // The source changes between attempts.
         put(&db, &format!("/round/{round}"), "v").await;

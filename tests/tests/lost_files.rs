@@ -84,11 +84,11 @@ fn logs_are_needed_only_after_a_kill() {
 
 #[test]
 fn node_keeps_its_data_or_names_the_file_it_lost() {
-    let mut node = Node::demo();
+    let mut node = Node::demo().keyed();
     let second = node.path("second");
     node.set("KVDB_STORE_DIRECTORIES", second);
     node.start();
-    let mut peer = Node::demo();
+    let mut peer = Node::demo().keyed();
     peer.start_with(&[node.peer]);
     node.import("/k", 0, 100);
     let state = wait_equal(&[&node, &peer], |keys| keys == 100);

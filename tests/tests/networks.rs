@@ -134,7 +134,12 @@ impl Host {
     }
 
     fn start(&mut self, bootstrap: &str) {
-        self.run(&["--p2p-bootstrap", &format!("/ip4/{bootstrap}/tcp/7071")]);
+        self.run_with_key(&["--p2p-bootstrap", &format!("/ip4/{bootstrap}/tcp/7071")]);
+    }
+
+    fn run_with_key(&mut self, args: &[&str]) {
+        self.node.set("KVDB_P2P_NETWORK_KEY", harness::NETWORK_KEY);
+        self.run(args);
     }
 
     pub(crate) fn run(&mut self, args: &[&str]) {
@@ -298,7 +303,7 @@ fn restarted_node_replaces_its_half_open_connection() {
 fn nodes_find_each_other_by_mdns() {
     let mut net = Net::build();
     for host in &mut net.hosts {
-        host.run(&["--p2p-mdns", "true"]);
+        host.run_with_key(&["--p2p-mdns", "true"]);
     }
     net.hosts[0].put("/found");
     net.wait_equal("without seeds", 1);

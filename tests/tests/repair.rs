@@ -401,8 +401,8 @@ const UNREADABLE: &[(&str, usize, Corrupt)] = &[
 
 #[test]
 fn unreadable_database_blocks_no_other_and_is_rebuilt_from_a_peer() {
-    let mut a = harness::Node::demo();
-    let mut b = harness::Node::demo();
+    let mut a = harness::Node::demo().keyed();
+    let mut b = harness::Node::demo().keyed();
     a.start();
     b.start_with(&[a.peer]);
 
@@ -498,8 +498,8 @@ fn unreadable_database_blocks_no_other_and_is_rebuilt_from_a_peer() {
 
 #[test]
 fn cli_reports_corruption_and_repairs_it_from_a_peer() {
-    let mut a = harness::Node::demo();
-    let mut b = harness::Node::demo();
+    let mut a = harness::Node::demo().keyed();
+    let mut b = harness::Node::demo().keyed();
     a.start();
     b.start_with(&[a.peer]);
     a.import("/k", 0, 50);

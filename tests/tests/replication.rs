@@ -279,7 +279,11 @@ async fn network_key_and_allow_list_admit_only_matching_peers() {
         ..network()
     })
     .await;
-    let none = start(quiet_network()).await;
+    let none = start(NetworkOptions {
+        network_key: None,
+        ..network()
+    })
+    .await;
     let address = a.node.listen_addresses().remove(0);
     same.connect(&a).await;
     assert!(wrong.node.dial(address.clone()).await.is_err());

@@ -50,7 +50,7 @@ pub(super) enum Command {
     /// Print an invitation with which another node can join the fleet
     #[command(after_help = invite::EXAMPLES)]
     Invite(invite::InviteArgs),
-    /// Run a node whose peers you configure yourself; unless restricted, it admits any node
+    /// Run a node as its settings describe it, without the defaults of `peer` or `up`
     #[command(after_help = help::RUN)]
     Run(Box<serve::RunArgs>),
     /// Write a value from an argument, a file or standard input

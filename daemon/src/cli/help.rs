@@ -117,7 +117,7 @@ Exit codes:
 
 pub(super) const PEER: &str = "\
 The data directory defaults to $XDG_DATA_HOME/kvdb or ~/.local/share/kvdb, and on Windows to %LOCALAPPDATA%\\kvdb.
-The settings are those of `kvdb run --help`, but p2p.allow is empty unless a network key is set.
+It takes all the settings that `kvdb run --help` lists.
 Of the fleet settings, only the name applies.
 
 The peer serves only you and root, until you create a token for others with `kvdb token create`.
@@ -142,7 +142,7 @@ Examples:
 pub(super) const RUN: &str = "\
 Flags override KVDB_ environment variables, which override the configuration file.
 The file that `kvdb init` writes lists each setting's default and range.
-Most users need `kvdb peer`, which admits nobody without a ticket, or `kvdb up` for a fleet.
+Most users need `kvdb peer`, or `kvdb up` for a fleet.
 This node is standalone, unless its settings or its data directory name a fleet.
 
 Examples:

@@ -17,7 +17,7 @@ use kvdb_platform::signals::ReloadSignals;
 
 use super::args::Cli;
 use super::failure::{Exit, Failure};
-use super::output::{escape, is_terminal, note, print, print_bytes};
+use super::output::{escape, note, print, print_bytes};
 use super::owner::StopRequests;
 use super::owners::{Role, Share};
 use super::reload::Reloader;
@@ -91,13 +91,10 @@ pub(super) fn init(args: &InitArgs) -> Result<(), Failure> {
     let (peer, file) = made.map_err(Failure::bad_input)?;
     let file = file.display();
     print_bytes(format!("peer {peer}\nconfiguration {file}\n").as_bytes())?;
-    if is_terminal() {
-        print(format!("next: kvdb up --config {file}     # in a fleet"))?;
-        return print(format!(
-            "  or: kvdb peer --config {file}   # as a standalone peer"
-        ));
-    }
-    print(format!("next: kvdb run --config {file}"))
+    print(format!("next: kvdb up --config {file}     # in a fleet"))?;
+    print(format!(
+        "  or: kvdb peer --config {file}   # as a standalone peer"
+    ))
 }
 
 /// `kvdb init --new-identity`
@@ -199,7 +196,7 @@ pub(super) fn run(args: RunArgs) -> Result<(), Failure> {
 }
 
 fn run_node(
-    mut config: DaemonConfig,
+    config: DaemonConfig,
     reloader: Reloader,
     share: Option<&Arc<Share>>,
     log: &Arc<Queue>,
@@ -211,22 +208,9 @@ fn run_node(
         tracing::warn!(name, "ignoring unknown environment variable");
     }
     let runtime = runtime()?;
-    // Only a node that admits anyone needs the protection. Its price is that other programs can delay replication.
-    let standalone = config.base.fleet.is_none() && config.bootstrap.is_none();
-    let network = config.base.node.network.as_ref();
-    let is_open =
-        network.is_some_and(|network| network.allow.is_none() && network.network_key.is_none());
-    let for_peers = (standalone && is_open)
-        .then(runtime_for_peers)
-        .transpose()?;
-    if let Some(network) = &mut config.base.node.network {
-        network.runtime = for_peers.as_ref().map(|peers| peers.handle().clone());
-    }
     let served = runtime.block_on(serve(config, reloader, share, Arc::clone(log)));
     // What still runs after a graceful stop was given its time already.
-    for runtime in [runtime].into_iter().chain(for_peers) {
-        runtime.shutdown_timeout(Duration::from_secs(1));
-    }
+    runtime.shutdown_timeout(Duration::from_secs(1));
     served
 }
 
@@ -283,16 +267,6 @@ pub(super) fn configuration(args: RunArgs) -> Result<DaemonConfig, Failure> {
 pub(super) fn runtime() -> Result<tokio::runtime::Runtime, Failure> {
     tokio::runtime::Builder::new_multi_thread()
         .enable_all()
-        .build()
-        .map_err(|error| Failure::retry(format!("cannot start threads: {error}")))
-}
-
-/// Lower-priority threads, so that unknown peers cannot starve this node's clients.
-fn runtime_for_peers() -> Result<tokio::runtime::Runtime, Failure> {
-    tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .thread_name("kvdb-peers")
-        .on_thread_start(kvdb_platform::process::priority_lowerer())
         .build()
         .map_err(|error| Failure::retry(format!("cannot start threads: {error}")))
 }

@@ -20,7 +20,7 @@ const MAX_SECRET_FILE_BYTES: usize = 64 << 10;
 pub(crate) enum Mode {
     /// A standalone node.
     Run,
-    /// A standalone node that is private by default. It refuses to be part of a fleet.
+    /// A standalone node with defaults for a personal device. It refuses to be part of a fleet.
     Peer,
     /// The founder of a private fleet, unless it has standalone peers.
     Up,
@@ -106,7 +106,7 @@ pub(super) fn resolve(
             "{error}; this node has joined already and starts without it{effect}"
         ));
     }
-    // `run` must not open a private fleet's data to any peer.
+    // `run` restarts a member or an edge replica in its fleet.
     let restarts = enrolled && settings.p2p.enabled.get();
     let applies = !listed && (mode != Mode::Run || joins || forms || restarts);
     applies.then(|| requested.unwrap_or(Bootstrap::Found))

@@ -17,6 +17,7 @@ mod template;
 #[cfg(test)]
 mod tests;
 mod tls;
+mod upgrade;
 mod validated;
 
 use std::path::{Path, PathBuf};

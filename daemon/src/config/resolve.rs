@@ -328,10 +328,8 @@ fn network(
         allow: restricted.then(|| faults.parse_all(&p2p.allow, "must be a peer id")),
         mdns: p2p.mdns.get(),
         rebroadcast_interval: Duration::from_secs(faults.number(&p2p.rebroadcast_seconds)),
-        runtime: None,
     };
     if mode == Mode::Peer && network.network_key.is_none() {
-        network.allow.get_or_insert_default();
         network.mdns = p2p.mdns.given.unwrap_or(p2p.discovery.get());
     }
     if mode == Mode::Peer && p2p.listen.given.is_none() && kvdb::internal::has_ipv6() {
@@ -372,7 +370,6 @@ fn discovery(p2p: &P2p, faults: &mut Faults) -> DiscoveryOptions {
             Err(problem) => faults.add(&p2p.relay_address, HIDDEN, problem),
         }
     }
-    options.open_relay = p2p.open_relay.get();
     let wanted = "must be a multiaddr such as /dns4/kv1.example.com/tcp/7071";
     options.advertise = faults.parse_all(&p2p.advertise, wanted);
     options

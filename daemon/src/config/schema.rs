@@ -121,16 +121,13 @@ settings! {
         relay_address: String, secret(), flag("relay"), value_name("ADDRESS"), example(r#""...""#);
         /// Ask the router to forward the peer port, by UPnP.
         upnp: bool, default(false), switch("upnp");
-        /// Relay even if this node admits any peer.
-        /// Anyone who can connect may then use its bandwidth without limit.
-        open_relay: bool, default(false);
         /// Pre-shared key of 64 hex digits; prefer a key file that only kvdb can read.
         /// Only nodes with the same key can connect.
         network_key: String, secret(), value_name("HEX"), example(r#""...""#);
         /// A file that contains the network key, or libp2p's swarm.key.
         network_key_file: PathBuf, example(r#""network.key""#);
-        /// Peer ids allowed to connect.
-        /// If unset: any peer with the network key, or in a fleet only its members.
+        /// Peer ids that may sync without a ticket or an invitation.
+        /// If unset: none, or on a standalone node with a network key, every node that has the key.
         /// SIGHUP reloads it on a standalone node.
         allow: Vec<String>, value_name("PEER_ID,..."), example("[]");
         /// Seconds between announcements.
@@ -152,8 +149,8 @@ settings! {
         /// Beyond its limit, a database refuses puts. Use the same list on all nodes; SIGHUP reloads it.
         quotas_mib: Vec<String>, default(Vec::new()), value_name("DATABASE=MIB,...");
         /// Keep deleted and replaced values for `kvdb undo`; false erases them.
-        /// If unset, `kvdb peer` has a trash, and `kvdb run` keeps the directory's last choice, which is
-        /// off at first. Fleet members and edge replicas have none.
+        /// If unset, a standalone node with a network has a trash, and one without keeps the directory's
+        /// last choice, which is off at first. Fleet members and edge replicas have none.
         trash: bool, example("true");
         /// Read cache size.
         block_cache_mib: u64, default(64), range(1, MAX_SIZE_MIB);

@@ -55,6 +55,7 @@ impl Settings {
                 _ => entries.push((name.to_string(), value)),
             }
         }
+        entries.retain(|(key, _)| !super::upgrade::is_retired(key));
         entries.sort_by_key(|(_, value)| value.span().start);
         let mut errors = Vec::new();
         for (key, value) in entries {

@@ -450,3 +450,10 @@ fn settings_that_cannot_take_effect_are_named() {
         assert!(error.contains(advice), "{error}");
     }
 }
+
+#[test]
+fn file_that_an_earlier_init_wrote_still_loads() {
+    let read = |text| Settings::parse(text, "".as_ref());
+    assert!(read("[p2p]\nopen_relay = false\n").is_ok());
+    assert!(read("[p2p]\nopen_relays = false\n").is_err());
+}

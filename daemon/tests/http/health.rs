@@ -37,9 +37,9 @@ fn condition(url: &str, reason: &str) -> String {
     found["message"].as_str().unwrap().to_owned()
 }
 
-fn seeded_by(seed: &TestNode, p2p: &str) -> TestNode {
+fn seeded_by(seed: &TestNode) -> TestNode {
     let address = &seed.node().listen_addresses()[0];
-    TestNode::make("", &format!("{LISTEN}\nbootstrap = ['{address}']\n{p2p}"))
+    TestNode::with_network_and(&format!("bootstrap = ['{address}']"))
 }
 
 fn wait_until_in_sync(url: &str) {
@@ -52,7 +52,7 @@ fn wait_until_in_sync(url: &str) {
 #[test]
 fn node_that_loses_its_seed_still_serves_and_reports_its_lag() {
     let mut seed = TestNode::with_network();
-    let node = seeded_by(&seed, "");
+    let node = seeded_by(&seed);
     wait_until_in_sync(&node.url());
     let address = seed.node().listen_addresses()[0].to_string();
     seed.stop();
@@ -79,7 +79,7 @@ fn node_that_loses_its_seed_still_serves_and_reports_its_lag() {
 #[test]
 fn only_an_absent_peer_can_be_forgotten() {
     let seed = TestNode::with_network();
-    let mut node = seeded_by(&seed, "");
+    let mut node = seeded_by(&seed);
     let id = node.node().peer_id().to_string();
     let forget = || seed.kvdb(&["known-peers", "d", "--forget", &id], b"");
     // After the restart, the seed also has a record of the peer's absence.
@@ -99,7 +99,7 @@ fn only_an_absent_peer_can_be_forgotten() {
 #[test]
 fn buffered_write_of_the_peer_is_not_lag() {
     let seed = TestNode::with_network();
-    let node = seeded_by(&seed, "");
+    let node = seeded_by(&seed);
     wait_until_in_sync(&node.url());
     seed.db("PUT", "keys/a", b"v");
     until(
@@ -107,7 +107,7 @@ fn buffered_write_of_the_peer_is_not_lag() {
         |response| response.status == 200,
     );
     // A report that lists a later peer was sampled after the write.
-    let _later = seeded_by(&node, "");
+    let _later = seeded_by(&node);
     let peers = until(|| node.node().health().peers, |peers| peers.len() == 2);
     let author = peers.iter().find(|peer| peer.peer == seed.node().peer_id());
     assert_eq!(author.unwrap().ahead_blocks, 0);
@@ -115,8 +115,8 @@ fn buffered_write_of_the_peer_is_not_lag() {
 
 #[test]
 fn refused_node_names_the_allow_list() {
-    let seed = TestNode::make("", &format!("{LISTEN}\nallow = []"));
-    let node = seeded_by(&seed, "");
+    let seed = TestNode::with_network_and("allow = []");
+    let node = seeded_by(&seed);
     assert!(condition(&node.url(), "refused").contains("p2p.allow"));
     condition(&node.url(), "isolated");
     assert_eq!(seed.node().health().severity(), None);
@@ -125,9 +125,9 @@ fn refused_node_names_the_allow_list() {
 #[test]
 #[ignore = "slow"]
 fn wrong_network_key_is_named() {
-    let key = |digit: &str| format!("network_key = '{}'", digit.repeat(64));
-    let seed = TestNode::make("", &format!("{LISTEN}\n{}", key("1")));
-    let node = seeded_by(&seed, &key("2"));
+    let other_key = "1".repeat(64);
+    let seed = TestNode::make("", &format!("{LISTEN}\nnetwork_key = '{other_key}'"));
+    let node = seeded_by(&seed);
     assert!(condition(&node.url(), "handshake_failed").contains("network key"));
     assert!(condition(&node.url(), "isolated").contains("network key"));
 }
@@ -142,6 +142,8 @@ fn unshared_database_is_logged_once_and_cleared_once() {
         dir.path().to_str().unwrap(),
         "--p2p-bootstrap",
         &address,
+        "--p2p-network-key",
+        harness::NETWORK_KEY,
     ];
     let node = run(
         &args,
@@ -181,27 +183,4 @@ fn member_reports_a_lost_holder_and_quorum() {
     cluster.kill(1).unwrap();
     assert!(condition(&url, "no_quorum").contains("kvdb fleet recover"));
     condition(&url, "isolated");
-}
-
-#[test]
-fn only_an_unprotected_public_listener_warns_at_startup() {
-    let key = "1".repeat(64);
-    let public = ("KVDB_P2P_LISTEN", "/ip4/0.0.0.0/tcp/0");
-    for (env, open) in [
-        (&[public][..], true),
-        (&[], false),
-        (&[public, ("KVDB_P2P_NETWORK_KEY", &key)], false),
-        (&[public, ("KVDB_FLEET_SINGLE", "true")], false),
-    ] {
-        let dir = tempfile::tempdir().unwrap();
-        let node = run(&["--data-dir", dir.path().to_str().unwrap()], env);
-        let status = String::from_utf8(kvdb(&node.url, &["status"], b"").stderr).unwrap();
-        for text in [status, node.stop()] {
-            assert_eq!(
-                text.contains("open_access") && text.contains("`kvdb up`"),
-                open,
-                "{env:?}: {text}"
-            );
-        }
-    }
 }

@@ -75,9 +75,7 @@ fn init_run_stop_and_run_again() {
         .unwrap();
     let said = String::from_utf8(made.stdout).unwrap();
     assert!(
-        made.status.success()
-            && said.contains("peer ")
-            && said.contains("next: kvdb run --config "),
+        made.status.success() && said.contains("peer ") && said.contains("next: kvdb up --config "),
         "{said}"
     );
     let config = std::fs::read_to_string(data.join("kvdb.toml")).unwrap();

@@ -95,9 +95,16 @@ impl TestNode {
         Self::make(more, "enabled = false")
     }
 
-    /// A node that listens for peers.
+    /// A node that listens for the peers that have [`harness::NETWORK_KEY`].
     pub(crate) fn with_network() -> Self {
-        Self::make("", "listen = [\"/ip4/127.0.0.1/tcp/0\"]")
+        Self::with_network_and("")
+    }
+
+    /// As [`Self::with_network`], with additional `[p2p]` settings.
+    pub(crate) fn with_network_and(p2p: &str) -> Self {
+        let key = harness::NETWORK_KEY;
+        let listen = "listen = ['/ip4/127.0.0.1/tcp/0']";
+        Self::make("", &format!("{listen}\nnetwork_key = '{key}'\n{p2p}"))
     }
 
     /// A fleet with one holder per database, in which no member is declared dead.

@@ -155,7 +155,7 @@ impl Builder {
     }
 
     /// Turns a standalone node's trash on, or turns it off and erases it; see [`crate::Database::undo`]. Without this call, a
-    /// [sharing](Self::sharing) node has a trash, and any other standalone node keeps its last choice, which is off at first. A member
+    /// standalone node with a network has a trash, and one without keeps its last choice, which is off at first. A member
     /// or edge replica has none, and refuses to open with `true`.
     pub fn trash(mut self, is_on: bool) -> Self {
         self.trash = Some(is_on);
@@ -212,7 +212,7 @@ impl Builder {
         let is_replica =
             was_replica || matches!(&bootstrap, Some(Bootstrap::Join(token)) if token.replica);
         let network = &mut self.config.base.network;
-        if bootstrap.is_some() || network.as_ref().is_some_and(|it| it.network_key.is_none()) {
+        if bootstrap.is_some() {
             network
                 .get_or_insert_default()
                 .allow

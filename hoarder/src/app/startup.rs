@@ -37,7 +37,8 @@ pub struct Startup {
     pub is_peer: bool,
     /// The node is a peer with the default listen addresses, and so takes another port if its own is in use.
     pub may_change_port: bool,
-    /// Turns a standalone node's trash on or off. By default, a peer has one, and any other node keeps what its store has.
+    /// Turns a standalone node's trash on or off. By default, a node with a network or a peer has one, and any other node keeps what its
+    /// store has.
     pub trash: Option<bool>,
     /// The settings of the standalone databases that a fleet takes over.
     pub settings: Option<DatabaseSettings>,
@@ -164,9 +165,10 @@ impl Startup {
     async fn start(mut self, node: Node) -> Result<Started, StartFailure> {
         let me = node.peer_id();
         let directory = node.data_dir().to_owned();
+        let needs_trash = self.is_peer || self.node.base.network.is_some();
         // The network is still paused, so no loss goes unrecorded.
         if self.node.discovery.is_standalone
-            && let Some(is_on) = self.trash.or(self.is_peer.then_some(true))
+            && let Some(is_on) = self.trash.or(needs_trash.then_some(true))
         {
             switch_trash(&node, is_on).await;
         }
@@ -218,11 +220,10 @@ impl Startup {
             if joins && is_new {
                 wait_until_counted(fleet).await?;
             }
-        } else if let Some(network) = &self.node.base.network {
+        } else if self.node.base.network.is_some() {
             let name = super::name::keep(node.clone(), self.name, self.default_name).await;
-            let has_key = network.network_key.is_some();
             let salvage = std::sync::Arc::new(SalvageDirectory(node.clone()));
-            let started = Groups::start(node.clone(), name, has_key, salvage).await;
+            let started = Groups::start(node.clone(), name, salvage).await;
             groups = Some(started.map_err(|cause| FleetError::Start { cause })?);
             node.addresses_settled(self.node.discovery.upnp).await;
         } else {

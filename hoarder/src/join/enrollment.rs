@@ -89,7 +89,7 @@ impl Enrollment {
                 _ => Err(JoinError::WrongRole),
             };
         }
-        if node.streams().is_none() || node.is_open_to_all() {
+        if node.streams().is_none() || node.admits_key_holders() {
             return Err(JoinError::NotPrivate);
         }
         node.admit_guests(true).await;

@@ -74,15 +74,10 @@ async fn refusal(
     members: &BTreeSet<PeerId>,
 ) -> Result<Option<FleetError>, FleetError> {
     let peers = &node.all_known_peers().await - members;
-    let (state, command) = match (shared_database(node)?, peers.first()) {
-        (Some(name), _) => (format!("shares {name} by tickets"), "peer"),
-        (None, Some(peer)) => (
-            format!("syncs with {} other(s), such as {peer}", peers.len()),
-            "run",
-        ),
-        (None, None) if is_peer(node)? && has_data(node)? => {
-            ("has private databases".to_owned(), "peer")
-        }
+    let state = match (shared_database(node)?, peers.first()) {
+        (Some(name), _) => format!("shares {name} by tickets"),
+        (None, Some(peer)) => format!("syncs with {} other(s), such as {peer}", peers.len()),
+        (None, None) if is_peer(node)? && has_data(node)? => "has private databases".to_owned(),
         (None, None) => return Ok(None),
     };
     // Exempt former members and replicas: after a restore or the loss of a store, their known peers are the nodes of their own fleet.
@@ -93,7 +88,7 @@ async fn refusal(
         return Ok(None);
     }
     Ok(Some(failed(format!(
-        "{} belongs to a standalone node that {state}; start it with `kvdb {command}` to keep it standalone, and use another \
+        "{} belongs to a standalone node that {state}; start it with `kvdb peer` to keep it standalone, and use another \
          directory for the fleet. `kvdb up --leave-peers` (in Rust, `leave_peers`) gives its databases, private ones too, to a fleet \
          that its peers cannot reach; the only way back is then `kvdb export --siblings`, and `kvdb import` at a peer",
         node.data_dir().display()

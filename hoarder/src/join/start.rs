@@ -13,8 +13,8 @@ use crate::fleet::{WeakFleet, health};
 use crate::{DatabaseSettings, Fleet, FleetError, Options};
 
 impl Fleet {
-    /// Starts the node as a fleet member. The node needs a network on which it connects to the other members. Restrict that
-    /// network to the members with [`kvdb::NetworkOptions::allow`], because any connected peer can write its databases. The file
+    /// Starts the node as a fleet member. The node needs a network on which it connects to the other members. Any other peer
+    /// that a network key or [`kvdb::NetworkOptions::allow`] admits can write the fleet's databases too. The file
     /// `fleet.state` in `directory` identifies the store and must stay with the node's data.
     ///
     /// At its first start as a member, the node brings all its databases into the fleet, which may then move them to other members.
@@ -56,11 +56,6 @@ impl Fleet {
         setup.options.check(node.peer_id())?;
         // An application's node is online before this call, and may have synced with the members already.
         super::check_leaves_no_peers(&node, &directory, &setup.options.members).await?;
-        if node.is_open_to_all() {
-            tracing::warn!(
-                "any peer that connects can read and write the fleet's databases; restrict `NetworkOptions::allow` to the members"
-            );
-        }
         let monitor = node.fleet_health();
         // Until the member runs, no expired value may be deleted.
         node.act_as_holder(Box::new(|_| std::future::ready(Some(false)).boxed()));

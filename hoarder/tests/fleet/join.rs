@@ -66,7 +66,7 @@ async fn one_seed_is_enough_to_form_a_fleet() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn open_node_or_corrupt_roster_founds_no_fleet() {
+async fn node_that_admits_key_holders_or_has_a_corrupt_roster_founds_no_fleet() {
     let directory = tempfile::tempdir().unwrap();
     let open = open_node(&directory).await;
     let outcome = Fleet::up(open, Options::default()).await;

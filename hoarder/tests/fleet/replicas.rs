@@ -37,7 +37,7 @@ async fn replica(member: &Member, read_only: bool) -> (TempDir, Node, Replica) {
     let directory = tempfile::tempdir().unwrap();
     let network = NetworkOptions {
         listen: Vec::new(),
-        ..NetworkOptions::default()
+        ..harness::embedded::network()
     };
     let options = NodeOptions::new(directory.path()).network(network);
     let node = Node::open(options.expiry_grace(Duration::ZERO))

@@ -33,11 +33,6 @@ pub fn host_name() -> String {
     system::host_name()
 }
 
-/// Returns a function that gives the thread that calls it a lower priority than the current thread has.
-pub fn priority_lowerer() -> impl Fn() + Send + Sync + 'static {
-    system::priority_lowerer()
-}
-
 /// Runs a program's main function with the 8 MiB of stack that Unix gives it. Windows reserves only 1 or 2 MiB.
 pub fn with_main_stack<T: Send>(main: impl FnOnce() -> T + Send) -> io::Result<T> {
     if cfg!(unix) {

@@ -45,11 +45,6 @@ pub enum GroupError {
         "only a standalone peer with a network has subscriptions; start one with `kvdb peer`, or in a fleet use `kvdb invite`"
     )]
     NotPeer,
-    /// The node admits any peer, so tickets would protect nothing.
-    #[error(
-        "this node admits any peer to its databases; start it with `kvdb peer`, or set `p2p.allow` or a network key"
-    )]
-    Open,
     /// The text is not a ticket.
     #[error(
         "this is neither a database name nor a whole ticket; copy the whole line that `kvdb share` printed"

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use kvdb_proto::replication::access::Allow;
 use kvdb_proto::replication::limits::MAX_CONFIGURED_ADDRESSES;
 use libp2p::PeerId;
 
@@ -26,15 +27,16 @@ impl AllowList<'_> {
         Ok(())
     }
 
-    /// Replaces the list until the node closes. Removed peers are disconnected, and added ones dialled.
-    pub async fn replace(self, peers: BTreeSet<PeerId>) {
+    /// Replaces the list until the node closes. Removed peers are disconnected, and added ones dialled. Without a list, no peer is admitted.
+    pub async fn replace(self, peers: Option<BTreeSet<PeerId>>) {
         let Some(net) = self.0.inner().net() else {
             return;
         };
+        let allow = peers.map_or(Allow::Unset, Allow::Listed);
         net.change_access(move |policy| {
-            if policy.allow.as_ref() != Some(&peers) {
-                tracing::info!(peers = peers.len(), "changed the allow list");
-                policy.allow = Some(peers);
+            if policy.allow != allow {
+                tracing::info!(peers = allow.listed().count(), "changed the allow list");
+                policy.allow = allow;
             }
         })
         .await;

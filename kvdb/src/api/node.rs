@@ -12,6 +12,7 @@ use kvdb_proto::error::{ReadError, read_error};
 use kvdb_proto::limits::{
     MAX_LIST_STREAMS, MAX_OPEN_DATABASES, MAX_STORE_OPEN_FILES, MAX_WATCHERS,
 };
+use kvdb_proto::replication::access::Allow;
 use kvdb_proto::replication::status::PeerStatus;
 use libp2p::identity::Keypair;
 use libp2p::{Multiaddr, PeerId};
@@ -337,10 +338,10 @@ impl Node {
         }
     }
 
-    /// Whether the node has a network without an [allow list](crate::transport::NetworkOptions::allow). A network key, if set,
-    /// still applies.
-    pub fn is_open_to_all(&self) -> bool {
-        self.0.net().is_some_and(NetHandle::is_open_to_all)
+    /// Whether the node admits every node that has its network key.
+    pub fn admits_key_holders(&self) -> bool {
+        let allows_all = |net: &NetHandle| net.gate.policy().allow == Allow::KeyHolders;
+        self.0.net().is_some_and(allows_all)
     }
 
     /// Adds a peer to [`NetworkOptions::allow`](crate::transport::NetworkOptions::allow) until the node closes. Does nothing

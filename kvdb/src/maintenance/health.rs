@@ -9,8 +9,7 @@ use kvdb_proto::health::internal::GenerationCheck;
 use kvdb_proto::health::{FleetSample, Health, Monitor, Reason, Sample, Subject, sample_interval};
 use kvdb_proto::limits::HEALTH_TIMEOUT;
 use kvdb_proto::replication::access::Policy;
-use libp2p::multiaddr::Protocol;
-use libp2p::{Multiaddr, PeerId};
+use libp2p::PeerId;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -49,8 +48,6 @@ impl Report {
 /// The options that determine what is healthy.
 pub(crate) struct HealthOptions {
     history: HistoryOptions,
-    /// A listen address that other hosts can use without a network key.
-    exposed: Option<Multiaddr>,
     mdns: bool,
 }
 
@@ -58,26 +55,10 @@ impl HealthOptions {
     pub(crate) fn new(network: Option<&NetworkOptions>, history: HistoryOptions) -> Self {
         Self {
             history,
-            exposed: network.and_then(exposed_address),
-            // An empty allow list means that the node admits only subscribers. Their rosters name its peers, so mDNS does not imply that it
-            // expects any.
-            mdns: network.is_some_and(|network| {
-                network.mdns && network.allow.as_ref().is_none_or(|allow| !allow.is_empty())
-            }),
+            // Rosters name the peers of a node that admits only subscribers, so mDNS does not imply that it expects any.
+            mdns: network.is_some_and(|network| network.mdns && !network.allowed().is_empty()),
         }
     }
-}
-
-fn exposed_address(network: &NetworkOptions) -> Option<Multiaddr> {
-    let public = network
-        .listen
-        .iter()
-        .find(|address| match address.iter().next() {
-            Some(Protocol::Ip4(ip)) => !ip.is_loopback(),
-            Some(Protocol::Ip6(ip)) => !ip.to_canonical().is_loopback(),
-            _ => true,
-        });
-    public.filter(|_| network.network_key.is_none()).cloned()
 }
 
 pub(crate) struct HealthTask {
@@ -226,12 +207,19 @@ impl HealthTask {
             if let Some(message) = net.upnp_problem() {
                 sample.findings.add_node(Reason::SeedUnreachable, message);
             }
+            // The gate is paused until the node knows which databases are shared by tickets.
+            let has_rules = !net.gate.is_paused();
             let probes = self.monitor.take_probes(self.started.elapsed());
             sample.network = timeout(HEALTH_TIMEOUT, net.observe(probes, is_standalone))
                 .await
                 .unwrap_or_default();
             match &mut sample.network {
-                Some(network) => network.expects_peers |= expects_peers,
+                Some(network) => {
+                    network.expects_peers |= expects_peers;
+                    if !has_rules {
+                        network.former_peers.clear();
+                    }
+                }
                 None => sample.findings.add_node(Reason::NetworkStopped, "the replication task does not respond; check the CPU load, or restart this node"),
             }
             if sample.network.is_some()
@@ -259,15 +247,6 @@ impl HealthTask {
                     "peer {peer} sees another process with this node's identity; stop the copy and run `kvdb init --new-identity` on its data directory"
                 );
                 sample.findings.add_node(Reason::DuplicateIdentity, message);
-            }
-            if net.is_open_to_all()
-                && let Some(address) = &self.options.exposed
-            {
-                let message = format!(
-                    "any host that reaches {address} can read and write every database, regardless of HTTP tokens; \
-                     use `kvdb peer` or `kvdb up`, or set p2p.network_key_file"
-                );
-                sample.findings.add_node(Reason::OpenAccess, message);
             }
             let policy = net.gate.policy();
             self.apply_subscriptions(&mut sample, &policy);

@@ -48,7 +48,6 @@ pub(super) struct Driver {
     /// Serializes the changes that callers request.
     pub(super) changing: Mutex<()>,
     name: Option<MemberName>,
-    has_key: bool,
     applied: Mutex<Applied>,
     /// Tells the next tick that roster exchanges may be due.
     pub(super) is_changed: AtomicBool,
@@ -67,11 +66,9 @@ impl Driver {
     pub(super) async fn start(
         node: Node,
         name: Option<MemberName>,
-        has_key: bool,
         salvage: Arc<dyn SalvageFiles>,
     ) -> Result<Arc<Self>, String> {
         let state = State::load(&node).await?;
-        let shared = state.shared_database().cloned();
         let groups = state.groups.clone();
         let driver = Arc::new(Self {
             copies: OpenCopies::new(node.clone()),
@@ -80,7 +77,6 @@ impl Driver {
             salvage,
             changing: Mutex::default(),
             name,
-            has_key,
             applied: Mutex::new(Applied {
                 state,
                 ..Applied::default()
@@ -88,9 +84,6 @@ impl Driver {
             is_changed: true.into(),
             tasks: parking_lot::Mutex::default(),
         });
-        if let (Some(name), Err(error)) = (shared, driver.check_private()) {
-            return Err(format!("{name} is shared by tickets, but {error}"));
-        }
         // Listen before applying the rules, which admit connections. A peer that found no listener would take this node for release 0.6.0.
         let listeners = GroupProtocol::ALL.map(|protocol| {
             Some((
@@ -164,12 +157,6 @@ impl Driver {
 
     pub(super) fn close(&self) {
         self.tasks.lock().drain(..).for_each(|it| it.abort());
-    }
-
-    /// Fails if the node admits any peer. A subscription would connect two such nodes, and they would then sync all their databases.
-    pub(super) fn check_private(&self) -> Result<(), GroupError> {
-        let is_private = self.has_key || !self.node.is_open_to_all();
-        is_private.then_some(()).ok_or(GroupError::Open)
     }
 
     pub(super) fn check_plain(&self, name: &DatabaseName) -> Result<(), GroupError> {

@@ -161,10 +161,9 @@ impl Groups {
     pub async fn start(
         node: Node,
         name: Option<MemberName>,
-        has_key: bool,
         salvage: Arc<dyn SalvageFiles>,
     ) -> Result<Self, String> {
-        Driver::start(node, name, has_key, salvage).await.map(Self)
+        Driver::start(node, name, salvage).await.map(Self)
     }
 
     #[doc(hidden, alias = "internal")]
@@ -210,7 +209,6 @@ impl Groups {
     ) -> Result<Ticket, GroupError> {
         let driver = &self.0;
         let node = &self.0.node;
-        driver.check_private()?;
         let terms = options.terms()?;
         let has_copy = self.info(name).await?.is_some();
         if options.new_group && !has_copy {
@@ -401,7 +399,6 @@ impl Groups {
         ticket: Ticket,
         options: SubscribeOptions,
     ) -> Result<DatabaseName, GroupError> {
-        self.0.check_private()?;
         self.check_name(&ticket, &options).await?;
         if ticket.issuer == self.0.node.peer_id() {
             return Err(GroupError::OwnTicket);

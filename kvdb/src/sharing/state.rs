@@ -111,13 +111,6 @@ impl State {
         }
         rules
     }
-
-    pub(super) fn shared_database(&self) -> Option<&DatabaseName> {
-        let mut groups = self.groups.iter();
-        groups
-            .find(|(_, group)| group.is_subscribed())
-            .map(|(name, _)| name)
-    }
 }
 
 /// Applies the groups' rules on a node without a network, where they still restrict local writes and imported files.

@@ -96,7 +96,6 @@ pub(crate) fn spawn_with<B: Backend, N: EventSource>(
         await_access,
     } = extras;
     options.check()?;
-    let _context = options.runtime.as_ref().map(tokio::runtime::Handle::enter);
     let me = identity.public().to_peer_id();
     let signer = kvdb_proto::identity::signer(identity).ok_or(NetworkError::Identity)?;
     let exempt: Vec<PeerId> = options.bootstrap.iter().filter_map(peer_in).collect();
@@ -179,7 +178,7 @@ pub(crate) fn spawn_with<B: Backend, N: EventSource>(
         queued: Arc::default(),
         tasks: TaskSpawner { done },
     };
-    driver.change_access(|policy| policy.allow.clone_from(&options.allow));
+    driver.change_access(|policy| policy.allow = options.allowed());
     event_loop.add(Box::pin(driver.run(
         events,
         command_queue,
@@ -733,7 +732,7 @@ impl<B: Backend> Driver<B> {
     fn change_access(&mut self, change: impl FnOnce(&mut Policy)) {
         crate::idle::note_activity();
         let mut policy = self.machine.lock().access().clone();
-        let listed = policy.allow.clone();
+        let before = policy.allow.clone();
         change(&mut policy);
         for (peer, access) in &policy.rules.peers {
             if matches!(access, Access::Member | Access::Replica { .. }) {
@@ -751,12 +750,10 @@ impl<B: Backend> Driver<B> {
         drop(machine);
         self.execute(outputs);
         self.apply(Change::Policy);
-        if let Some(before) = &listed {
-            let now = self.now();
-            self.machine
-                .lock()
-                .dial_added_peers(&mut self.discovery, before, now);
-        }
+        let now = self.now();
+        self.machine
+            .lock()
+            .dial_added_peers(&mut self.discovery, &before, now);
         self.touch_status();
     }
 

@@ -63,7 +63,7 @@ pub(super) fn explain_listen(error: &ListenError) -> String {
 
 fn explain_denied(cause: &ConnectionDenied) -> String {
     match cause.downcast_ref::<NotAllowed>() {
-        Some(_) => "the peer is not on this node's allow list (option `allow`)".to_owned(),
+        Some(_) => "this node does not admit the peer; it needs a ticket, an invitation or an entry in the option `allow`".to_owned(),
         None => format!("connection limit reached ({})", chain(cause)),
     }
 }

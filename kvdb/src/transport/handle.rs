@@ -331,20 +331,10 @@ impl NetHandle {
         self.streams.clone()
     }
 
-    /// Whether there is no allow list. A network key, if set, still applies.
-    #[must_use]
-    pub fn is_open_to_all(&self) -> bool {
-        self.gate.policy().is_open_to_all()
-    }
-
     /// Adds a peer to [`allow`](super::NetworkOptions::allow) at runtime.
     pub async fn let_in(&self, peer: PeerId) {
-        self.change_access(move |policy| {
-            if let Some(allow) = &mut policy.allow {
-                allow.insert(peer);
-            }
-        })
-        .await;
+        self.change_access(move |policy| policy.allow.insert(peer))
+            .await;
     }
 
     /// Changes the access policy and waits until it is in force.

@@ -9,6 +9,7 @@ use kvdb_proto::discovery::DiscoveryOptions;
 use kvdb_proto::discovery::address::{ip, is_dialable, is_quic, is_relayed, is_websocket};
 use kvdb_proto::discovery::limits::MAX_DIRECT_ADDRESSES;
 use kvdb_proto::internal::RelayAddress;
+use kvdb_proto::replication::access::Allow;
 use kvdb_proto::replication::limits::{MAX_CONFIGURED_ADDRESSES, REBROADCAST_INTERVAL};
 use libp2p::multiaddr::Protocol;
 use libp2p::{Multiaddr, PeerId};
@@ -72,9 +73,9 @@ pub struct NetworkOptions {
     pub listen: Vec<Multiaddr>,
     /// Peers to dial at startup and redial indefinitely. The `/p2p/…` suffix is optional.
     pub bootstrap: Vec<Multiaddr>,
-    /// The pre-shared key, identical on all nodes. Default: none, so any peer may connect.
+    /// The pre-shared key, identical on all nodes. Only nodes that have it can connect. Default: none.
     pub network_key: Option<NetworkKey>,
-    /// Allow list of peers. Default: none, so any peer may connect.
+    /// The peers that need no ticket or invitation. Default: those with the network key, or without a key none.
     pub allow: Option<BTreeSet<PeerId>>,
     /// Enables mDNS on the interfaces that the node listens on. Any host on the local network can then trigger a dial; access control still
     /// applies. Default: off.
@@ -82,8 +83,6 @@ pub struct NetworkOptions {
     /// Interval between a database's announcements after a change, with 30 % jitter; it backs off while idle. 100 ms to 1 h,
     /// default 10 s. A shorter interval detects lost messages sooner, at one small message per database per interval.
     pub rebroadcast_interval: Duration,
-    /// The runtime that serves peers, to isolate replication from other work. Default: the runtime that opens the node.
-    pub runtime: Option<tokio::runtime::Handle>,
 }
 
 impl Default for NetworkOptions {
@@ -99,7 +98,6 @@ impl Default for NetworkOptions {
             allow: None,
             mdns: false,
             rebroadcast_interval: Duration::from_secs(10),
-            runtime: None,
         }
     }
 }
@@ -255,6 +253,11 @@ pub enum NetworkError {
 }
 
 impl NetworkOptions {
+    /// The peers that need no ticket or invitation.
+    pub(crate) fn allowed(&self) -> Allow {
+        Allow::new(self.allow.clone(), self.network_key.is_some())
+    }
+
     /// The addresses to listen on.
     pub(crate) fn listeners(&self) -> impl Iterator<Item = &Multiaddr> {
         self.listen
@@ -317,12 +320,8 @@ pub(crate) fn check_relay(
         Some(_) if !discovery.relay => {
             "a relay's address is set, but p2p.relay is off; remove one of them"
         }
-        Some(_)
-            if network.network_key.is_some()
-                || network.allow.is_none()
-                || !discovery.is_standalone =>
-        {
-            "only `kvdb peer` without a network key can use `kvdb relay`; remove the relay's address, since any reachable peer or member relays"
+        Some(_) if network.network_key.is_some() || !discovery.is_standalone => {
+            "only a standalone peer without a network key can use `kvdb relay`; remove the relay's address, since any reachable peer or member relays"
         }
         Some(Some(relay)) if network.allow.iter().any(|it| it.contains(&relay.id)) => {
             "the relay is in p2p.allow, which would give it this node's databases; remove it there"

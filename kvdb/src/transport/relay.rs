@@ -17,7 +17,7 @@ use std::time::Duration;
 use futures::{AsyncReadExt as _, AsyncWriteExt as _, StreamExt as _};
 use kvdb_proto::discovery::address::{ip, ranked};
 use kvdb_proto::internal::{RELAY_LOGIN, RelayAddress, RelaySecret, is_public};
-use kvdb_proto::replication::access::{Gatekeeper, Policy, Tier};
+use kvdb_proto::replication::access::{Allow, Gatekeeper, Policy, Tier};
 use kvdb_proto::replication::limits::{
     HANDSHAKE_TIMEOUT, MAX_CONNECTIONS, MAX_CONNECTIONS_PER_PEER,
 };
@@ -246,11 +246,13 @@ impl RelayServer {
 }
 
 fn change_users(keeper: &mut Gatekeeper, change: impl FnOnce(&mut BTreeSet<PeerId>)) {
-    let mut policy = Policy {
+    let mut users = keeper.policy().allow.listed().collect();
+    change(&mut users);
+    let policy = Policy {
+        allow: Allow::Listed(users),
         guests: true,
-        ..Policy::clone(keeper.policy())
+        ..Policy::default()
     };
-    change(policy.allow.get_or_insert_default());
     keeper.set_policy(Arc::new(policy));
 }
 

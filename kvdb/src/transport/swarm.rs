@@ -219,8 +219,6 @@ impl Network {
             .with_hide_listen_addrs(true)
             .with_interval(IDENTIFY_INTERVAL)
             .with_cache_size(0);
-        let restricted = options.allow.is_some() || options.network_key.is_some();
-        let relays = discovery.relay && (restricted || discovery.open_relay);
         let control = Arc::<GateControl>::default();
         let reserving = Arc::clone(&control);
         let connecting = Arc::clone(&control);
@@ -233,7 +231,10 @@ impl Network {
             gossipsub: Throttled::new(gossipsub(discovery.is_standalone).map_err(setup)?),
             identify: Identity::new(about_us),
             routing: discovery.enabled.then(|| Routing::new(peer)).into(),
-            relay: relays.then(|| relay::Behaviour::new(peer, service)).into(),
+            relay: discovery
+                .relay
+                .then(|| relay::Behaviour::new(peer, service))
+                .into(),
             circuits,
             hole_punching: dcutr::Behaviour::new(peer),
             stream: libp2p_stream::Behaviour::new(),

@@ -1,7 +1,7 @@
 //! Applies members' access rules, and exchanges their standings.
 
 use hoarder_proto::replicas::Standing;
-use kvdb_proto::replication::access::{AccessRules, Policy};
+use kvdb_proto::replication::access::{AccessRules, Allow, Policy};
 
 use crate::observe::NodeId;
 use crate::world::World;
@@ -18,7 +18,8 @@ impl World {
         let tills = &self.fleet.directives.site;
         let listed = self.nodes.iter().filter(|it| !tills.contains(&it.id));
         let guests = !tills.is_empty();
-        let allow = guests.then(|| listed.map(|it| it.peer).collect());
+        let list = guests.then(|| listed.map(|it| it.peer).collect());
+        let allow = list.map_or(Allow::KeyHolders, Allow::Listed);
         self.set_policy(
             id,
             Policy {

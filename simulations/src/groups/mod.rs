@@ -22,7 +22,7 @@ use crdt::{DatabaseId, ReplicaState, Store as _, VersionVector, View as _};
 use kvdb_proto::PeerId;
 use kvdb_proto::internal::admission::InvitationId;
 use kvdb_proto::internal::{GroupRules, Subscribers};
-use kvdb_proto::replication::access::Policy;
+use kvdb_proto::replication::access::{Allow, Policy};
 use kvdb_proto::replication::machine::Output;
 use kvdb_proto::replication::sync::Holders;
 use kvdb_sharing::{
@@ -278,7 +278,7 @@ impl World {
             rules.freeze(database);
         }
         let mut policy = Policy {
-            allow: has_tickets.then(BTreeSet::new),
+            allow: Allow::new(None, !has_tickets),
             guests: true,
             ..Policy::default()
         };

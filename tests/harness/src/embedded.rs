@@ -2,11 +2,11 @@
 
 use hoarder::controller::{Options, RegistryError};
 use hoarder::{DatabaseSettings, Fleet, FleetError};
-use kvdb::{DatabaseName, Key, NetworkOptions, Node, NodeOptions};
+use kvdb::{DatabaseName, Key, NetworkKey, NetworkOptions, Node, NodeOptions};
 use tempfile::TempDir;
 
 use crate::wait::POLL_INTERVAL;
-use crate::{Attempt, TIMEOUT, loopback};
+use crate::{Attempt, NETWORK_KEY, TIMEOUT, loopback};
 
 /// As [`crate::wait_for`], for async tests. The timeout also ends an attempt that hangs.
 pub async fn eventually<A: Attempt>(goal: &str, mut attempt: impl AsyncFnMut() -> A) -> A::Value {
@@ -38,10 +38,11 @@ pub fn name(text: &str) -> DatabaseName {
     text.parse().unwrap()
 }
 
-/// Listens on a free loopback port.
+/// Listens on a free loopback port, and admits the nodes that have [`NETWORK_KEY`].
 pub fn network() -> NetworkOptions {
     NetworkOptions {
         listen: vec![loopback(0).parse().unwrap()],
+        network_key: Some(NetworkKey::from_hex(NETWORK_KEY).unwrap()),
         ..NetworkOptions::default()
     }
 }

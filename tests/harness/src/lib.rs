@@ -28,7 +28,7 @@ mod wait;
 pub use clock::Clock;
 pub use demo::{key_path, wait_equal};
 pub use fleet::{Fleet, has_full_tolerance, strings};
-pub use node::{Node, program};
+pub use node::{NETWORK_KEY, Node, program};
 pub use old_release::OldRelease;
 pub use ports::{free_port, free_ports};
 pub use process::{

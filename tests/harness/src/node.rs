@@ -14,6 +14,9 @@ use crate::{Process, Signal, command, free_port, loopback, stdout, wait_for};
 /// Lines of a node's log that are printed after a failure.
 const LOG_LINES: usize = 40;
 
+/// The network key with which the standalone nodes of a test admit each other.
+pub const NETWORK_KEY: &str = "6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b6b";
+
 /// The `kvdb` binary that Cargo built beside the running test or benchmark.
 pub fn program() -> PathBuf {
     let this = std::env::current_exe().unwrap();
@@ -62,6 +65,12 @@ impl Node {
     /// Sets a variable of the server, such as `KVDB_FLEET_HOLDERS`.
     pub fn set(&mut self, name: &'static str, value: impl Into<OsString>) -> &mut Self {
         self.env.insert(name, value.into());
+        self
+    }
+
+    /// Gives the node [`NETWORK_KEY`].
+    pub fn keyed(mut self) -> Self {
+        self.set("KVDB_P2P_NETWORK_KEY", NETWORK_KEY);
         self
     }
 

@@ -89,10 +89,13 @@ impl Lan {
         machine.host.limit("eth0", rate);
     }
 
-    /// A running standalone peer.
+    /// A running standalone peer. It has no trash, so that its disk holds only the database.
     pub(super) fn peer(&self, seed: Option<&Machine>) -> Machine {
         let mut peer = self.machine();
-        peer.node.set("KVDB_DATABASES", "default");
+        peer.node
+            .set("KVDB_DATABASES", "default")
+            .set("KVDB_P2P_NETWORK_KEY", harness::NETWORK_KEY)
+            .set("KVDB_STORE_TRASH", "false");
         if let Some(seed) = seed {
             let address = format!("/ip4/{}/tcp/7071", seed.host.address);
             peer.node.set("KVDB_P2P_BOOTSTRAP", address);

@@ -124,8 +124,8 @@ fn failed_table_or_manifest_sync_loses_no_confirmed_write() {
 #[test]
 #[ignore = "needs Linux for fault injection"]
 fn failed_sync_of_a_replicated_block_blocks_writes_until_a_restart() {
-    let mut node = Node::demo();
-    let mut peer = Node::demo();
+    let mut node = Node::demo().keyed();
+    let mut peer = Node::demo().keyed();
     let disk = Disk::under(&mut node);
     peer.start();
     node.start_with(&[peer.peer]);
@@ -150,8 +150,8 @@ fn failed_sync_of_a_replicated_block_blocks_writes_until_a_restart() {
 #[test]
 #[ignore = "needs Linux for fault injection"]
 fn failed_read_is_an_error_not_a_missing_key() {
-    let mut node = Node::demo();
-    let mut late = Node::demo();
+    let mut node = Node::demo().keyed();
+    let mut late = Node::demo().keyed();
     let disk = Disk::under(&mut node);
     node.start();
     node.import("/k", 0, 2_000);
@@ -235,8 +235,8 @@ fn assert_filled(node: &Node, count: usize, len: usize) {
 #[test]
 #[ignore = "needs Linux for fault injection"]
 fn full_disk_recovers_without_a_restart() {
-    let mut node = Node::demo();
-    let mut peer = Node::demo();
+    let mut node = Node::demo().keyed();
+    let mut peer = Node::demo().keyed();
     let disk = Disk::under(&mut node);
     peer.start();
     node.start_with(&[peer.peer]);

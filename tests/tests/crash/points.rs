@@ -351,7 +351,7 @@ async fn crash_at_any_write_sync_or_send_loses_no_confirmed_write() {
     let mut done = 0;
     let mut crashes: BTreeMap<String, u64> = BTreeMap::new();
     while done < cycles {
-        let mut node = Node::demo();
+        let mut node = Node::demo().keyed();
         let disk = Disk::under(&mut node);
         let peer = Peer::start().await;
         let random = StdRng::seed_from_u64(seed * 1_000_003 + done);

@@ -42,12 +42,8 @@ pub(crate) struct Busy {
 
 /// Probes two nodes with 5 MB/s disks while one is listed and written to and the other catches up.
 pub(crate) fn busy(keys: usize) -> Busy {
-    let mut node = Node::demo();
-    let mut late = Node::demo();
-    // An open node lowers the priority of its peer traffic, which the probes would then starve on a busy machine.
-    let allowed = [node.init(), late.init()].join(",");
-    node.set("KVDB_P2P_ALLOW", &allowed);
-    late.set("KVDB_P2P_ALLOW", &allowed);
+    let mut node = Node::demo().keyed();
+    let mut late = Node::demo().keyed();
     let disk = Disk::under(&mut node);
     let other = Disk::under(&mut late);
     node.start();

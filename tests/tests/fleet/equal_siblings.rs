@@ -78,7 +78,7 @@ fn check_only_differing_rows_conflict(node: &Node) {
 #[ignore = "slow"]
 fn equal_imports_of_two_peers_are_no_conflict() {
     let [mut left, mut right] = ['a', 'b'].map(|side| {
-        let mut node = Node::demo();
+        let mut node = Node::demo().keyed();
         node.start();
         import(&node, side);
         node

@@ -222,7 +222,7 @@ fn member_with_a_wrong_clock_uses_the_fleets_time() {
 #[test]
 #[ignore = "slow"]
 fn peer_with_a_wrong_clock_deletes_nothing_that_another_shows() {
-    let mut nodes = [Node::demo(), Node::demo()];
+    let mut nodes = [Node::demo().keyed(), Node::demo().keyed()];
     let clock = Clock::of(&mut nodes[0]);
     let ports = [nodes[0].peer, nodes[1].peer];
     for node in &mut nodes {

@@ -65,16 +65,17 @@ fn node_that_lists_itself_as_a_member_is_not_admitted() {
 #[tokio::test(flavor = "multi_thread")]
 async fn allowed_peer_outside_the_fleet_gets_no_fleet_response() {
     let directory = tempfile::tempdir().unwrap();
-    let open = |bootstrap| {
+    let open = |bootstrap, allow| {
         let network = NetworkOptions {
             listen: Vec::new(),
             bootstrap,
+            allow,
             ..NetworkOptions::default()
         };
         kvdb::Node::open(NodeOptions::new(directory.path()).network(network))
     };
     // The allow list needs its peer id before the fleet starts.
-    let named = open(Vec::new()).await.unwrap();
+    let named = open(Vec::new(), None).await.unwrap();
     let id = named.peer_id();
     named.close().await.unwrap();
     let mut fleet = DemoFleet::new(3, QUICK);
@@ -87,7 +88,8 @@ async fn allowed_peer_outside_the_fleet_gets_no_fleet_response() {
         .iter()
         .map(|node| loopback(node.peer).parse().unwrap())
         .collect();
-    let stranger = open(addresses).await.unwrap();
+    let ids = fleet.ids.iter().map(|id| id.parse().unwrap()).collect();
+    let stranger = open(addresses, Some(ids)).await.unwrap();
     let peer: PeerId = fleet.ids[0].parse().unwrap();
     for protocol in ["/kvdb/fleet-read/1", "/kvdb/fleet/2"] {
         let mut streams = stranger.streams().unwrap();

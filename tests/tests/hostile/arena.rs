@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use harness::embedded::eventually;
-use harness::{Node, StopAtEnd, compile_c, loopback, resident, wait_equal};
+use harness::{Node, StopAtEnd, loopback, resident, wait_equal};
 use kvdb::{DatabaseId, Multiaddr, PeerId};
 use serde_json::Value;
 
@@ -21,6 +21,8 @@ pub(crate) struct Target {
     pub(crate) address: Multiaddr,
     pub(crate) peer: PeerId,
     pub(crate) database: DatabaseId,
+    /// The node has [`harness::NETWORK_KEY`], and so admits every adversary.
+    pub(crate) has_key: bool,
 }
 
 /// Measurements during an attack.
@@ -31,20 +33,9 @@ pub(crate) struct Report {
     pub(crate) grown: u64,
 }
 
-/// On Linux, an open node serves its peers at a low priority. On a busy machine, it then reads too slowly to reach
-/// its rate limits, and its own handshake timeout expires. This node keeps the normal priority.
-pub(super) fn fix_priority(mut node: Node) -> Node {
-    if cfg!(target_os = "linux") {
-        let source = include_str!("../../c/priority.c");
-        let library = compile_c("fixed-priority", source, &["-shared", "-fPIC"]);
-        node.set("LD_PRELOAD", library);
-    }
-    node
-}
-
 impl Arena {
     pub(super) fn new() -> Self {
-        Self::start(fix_priority(Node::demo()), fix_priority(Node::demo()))
+        Self::start(Node::demo().keyed(), Node::demo().keyed())
     }
 
     pub(crate) fn start(mut victim: Node, mut honest: Node) -> Self {
@@ -70,6 +61,7 @@ impl Arena {
             address,
             peer,
             database: DatabaseId::of(&"demo".parse().unwrap(), 0),
+            has_key: victim.env.contains_key("KVDB_P2P_NETWORK_KEY"),
         };
         Self {
             victim,

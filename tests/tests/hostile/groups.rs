@@ -12,7 +12,7 @@ use harness::wait_for;
 use kvdb_proto::replication::internal::catch_up::CatchUpFrame;
 use kvdb_sharing::{MAX_MESSAGE_BYTES, Redeemer, Request, Response, Right, TicketRefusal};
 
-use super::arena::{Arena, fix_priority};
+use super::arena::Arena;
 use super::catch_up::{pieces, round_trip};
 use super::peer::{Adversary, BlockWriter, HELLO, SYNC, SyncPeer, keypair, smaller_than};
 use peer::{GroupPeer, SharedArena, rights, run};

@@ -12,15 +12,21 @@ use std::time::Duration;
 use crdt::{
     Author, Block, Change, Draft, Ed25519Signer, Op, Parent, Signer as _, Stamp, VersionVector,
 };
+use futures::future::Either;
 use futures::{AsyncReadExt as _, AsyncWriteExt as _, StreamExt as _};
-use harness::TIMEOUT;
 use harness::embedded::{eventually, in_time};
+use harness::{NETWORK_KEY, TIMEOUT};
 use kvdb::net::limits::{MAX_FRAME_BYTES, SYNC_CREDIT_BYTES};
 use kvdb::net::wire::{ErrorCode, Frame, Hello, SnapshotFrame, frame_len, header};
 use kvdb::{DatabaseId, Dot, Key, Keypair, PeerId};
 use kvdb_proto::replication::internal::catch_up::{AnyFrame, CatchUpFrame};
+use libp2p::core::muxing::StreamMuxerBox;
+use libp2p::core::transport::Boxed;
+use libp2p::core::upgrade::Version;
+use libp2p::pnet::{PnetConfig, PnetOutput, PreSharedKey};
 use libp2p::swarm::{NetworkBehaviour, SwarmEvent};
-use libp2p::{Stream, StreamProtocol, SwarmBuilder, noise, ping, tcp, yamux};
+use libp2p::tcp::tokio::TcpStream;
+use libp2p::{Stream, StreamProtocol, SwarmBuilder, Transport as _, noise, ping, tcp, yamux};
 use tokio::sync::watch;
 
 use super::arena::Target;
@@ -66,6 +72,32 @@ pub(super) fn smaller_than(victim: &PeerId) -> [u8; 32] {
     }
 }
 
+/// TCP, with the tests' network key if the victim has that.
+pub(super) fn sockets(has_key: bool) -> Boxed<Either<PnetOutput<TcpStream>, TcpStream>> {
+    let file = format!("/key/swarm/psk/1.0.0/\n/base16/\n{NETWORK_KEY}");
+    let key: PreSharedKey = file.parse().unwrap();
+    let tcp = tcp::tokio::Transport::new(tcp::Config::default().nodelay(true));
+    let protected = tcp.and_then(move |socket, _| async move {
+        if has_key {
+            PnetConfig::new(key)
+                .handshake(socket)
+                .await
+                .map(Either::Left)
+        } else {
+            Ok(Either::Right(socket))
+        }
+    });
+    protected.boxed()
+}
+
+fn transport(identity: &Keypair, has_key: bool) -> Boxed<(PeerId, StreamMuxerBox)> {
+    sockets(has_key)
+        .upgrade(Version::V1Lazy)
+        .authenticate(noise::Config::new(identity).unwrap())
+        .multiplex(yamux::Config::default())
+        .boxed()
+}
+
 impl Adversary {
     /// Connects with an identity. Returns `None` if the victim refuses it.
     pub(super) async fn connect(target: &Target, seed: [u8; 32]) -> Option<Self> {
@@ -80,11 +112,7 @@ impl Adversary {
     ) -> Option<Self> {
         let mut swarm = SwarmBuilder::with_existing_identity(keypair(seed))
             .with_tokio()
-            .with_tcp(
-                tcp::Config::default().nodelay(true),
-                noise::Config::new,
-                yamux::Config::default,
-            )
+            .with_other_transport(|identity| transport(identity, target.has_key))
             .unwrap()
             .with_behaviour(|_| Behaviour {
                 ping: ping::Behaviour::default(),

@@ -13,7 +13,7 @@ use kvdb_proto::replication::internal::catch_up::CatchUpFrame;
 use libp2p::core::muxing::{StreamMuxer, StreamMuxerEvent};
 use libp2p::core::upgrade::{InboundConnectionUpgrade, OutboundConnectionUpgrade, UpgradeInfo};
 use libp2p::core::{Endpoint, transport::PortUse, upgrade};
-use libp2p::{Transport as _, core::transport::DialOpts, noise, tcp};
+use libp2p::{Transport as _, core::transport::DialOpts, noise};
 
 use super::arena::{Arena, Target};
 use super::gossip::{GossipPeer, message};
@@ -234,7 +234,7 @@ async fn malformed_yamux_frames_do_not_stop_the_node() {
     arena.withstand("yamux", 96, async {
         for bytes in cases {
             let key = keypair(rand::random());
-            let mut transport = tcp::tokio::Transport::new(tcp::Config::default())
+            let mut transport = super::peer::sockets(arena.target.has_key)
                 .upgrade(upgrade::Version::V1)
                 .authenticate(noise::Config::new(&key).unwrap())
                 .multiplex(RawYamux);

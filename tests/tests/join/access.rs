@@ -26,8 +26,8 @@ impl Host {
         );
     }
 
-    /// Runs a standalone node that admits anyone and opens the registry.
-    fn spawn_standalone(&mut self, seed: &Self) {
+    /// Runs a standalone node that admits the member and opens the registry.
+    fn spawn_standalone(&mut self, seed: &Self, member_id: &str) {
         let data = self.data();
         let seed = loopback(seed.0.peer);
         let flags = [
@@ -36,6 +36,8 @@ impl Host {
             "default,_fleet",
             "--p2p-bootstrap",
             &seed,
+            "--p2p-allow",
+            member_id,
             "--data-dir",
             data.to_str().unwrap(),
         ];
@@ -49,9 +51,9 @@ fn uninvited_node_gets_nothing_and_a_listed_peer_gets_no_registry() {
     let mut member = Host::started(&["up"]);
     member.put("/private");
     let mut other = Host::new();
-    other.spawn_standalone(&member);
-    other.put("/outside");
     let member_id = member.0.peer_id();
+    other.spawn_standalone(&member, &member_id);
+    other.put("/outside");
     let other_id = other.0.peer_id();
     other.run(&[
         "put",
@@ -100,8 +102,9 @@ fn forgotten_member_is_disconnected_everywhere_and_after_restarts() {
     std::fs::remove_dir_all(third.data()).unwrap();
     std::fs::create_dir(third.data()).unwrap();
     std::fs::rename(saved, identity).unwrap();
+    let first_id = first.0.peer_id();
     first.0.kill();
-    third.spawn_standalone(&first);
+    third.spawn_standalone(&first, &first_id);
     third.put("/removed");
     first.start(&["up", "--p2p-allow", &id]);
     wait_for("the peer list to change", || {

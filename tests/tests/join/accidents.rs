@@ -137,6 +137,7 @@ fn copied_member_is_named_on_both_sides_and_joins_with_a_new_identity() {
 #[test]
 fn copied_standalone_peer_is_named_on_both_sides_and_keeps_its_writes() {
     let run = |host: &mut Host| {
+        host.0.set("KVDB_P2P_NETWORK_KEY", harness::NETWORK_KEY);
         host.spawn(&["run", "--data-dir", host.data().to_str().unwrap()]);
         host.0.wait_up();
     };

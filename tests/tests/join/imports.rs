@@ -100,7 +100,8 @@ fn standalone_peer_reports_the_fleets_other_time_and_converts_only_its_own_value
     member.0.stop();
     member.start(&["up", "--p2p-allow", &id]);
     let granted = wait_for("a read", || member.version("default", "/fleet"));
-    peer.start_standalone(&["--p2p-bootstrap", &loopback(member.0.peer)]);
+    let seed = loopback(member.0.peer);
+    peer.start_standalone(&["--p2p-bootstrap", &seed, "--p2p-allow", &member.0.peer_id()]);
     wait_for("the fleet's value", || peer.has("/fleet"));
     peer.0.wait_condition("clock_skew");
     peer.0.stop();

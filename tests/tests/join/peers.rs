@@ -7,7 +7,7 @@ use super::{Host, SECRET};
 
 /// A running peer, and a stopped one that has synced with it.
 fn pair() -> [Host; 2] {
-    let [mut other, mut host] = [Host::new(), Host::new()];
+    let [mut other, mut host] = [(); 2].map(|()| Host(Host::new().0.keyed()));
     other.0.start();
     other.run(&["put", "/shared", "v"]);
     host.0.bootstrap(&[other.0.peer]).start();
@@ -33,7 +33,7 @@ fn up_refuses_a_peer_which_then_still_syncs() {
         assert_eq!(host.0.wait_exit().code(), Some(2));
     }
     let log = host.0.log();
-    assert!(log.contains("--leave-peers") && log.contains("`kvdb run`"));
+    assert!(log.contains("--leave-peers") && log.contains("`kvdb peer`"));
     // Its saved addresses must have survived too.
     host.0.start_with(&[]);
     assert!(host.0.status()["fleet"].is_null());
@@ -78,6 +78,8 @@ fn sharer() -> Host {
 fn peer_enters_no_fleet_without_confirmation() {
     let [other, plain] = pair();
     for (mut host, as_replica) in [(plain, false), (sharer(), false), (sharer(), true)] {
+        // The fleet has no network key.
+        host.0.env.remove("KVDB_P2P_NETWORK_KEY");
         let member = Host::started(&["up"]);
         let tokens =
             [&["invite"][..], &["invite", "--replica", "default"]].map(|it| member.run(it));

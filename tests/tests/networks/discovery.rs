@@ -69,13 +69,12 @@ pub(super) fn lan() -> (Host, [Host; 3]) {
 #[ignore = "needs root for network namespaces, and nft"]
 fn nodes_behind_symmetric_nat_replicate_megabytes_over_one_circuit() {
     let (_switch, [mut relay, routers @ ..]) = lan();
-    let key = "0f".repeat(32);
-    relay.run(&["--p2p-network-key", &key]);
+    relay.run_with_key(&[]);
     // The relay cannot pass on the blocks as a replica.
     relay.kvdb(&["database", "drop", "demo", "--yes"]).unwrap();
     let mut hosts = routers.each_ref().map(|router| router.nat("fully-random"));
     for host in &mut hosts {
-        host.run(&["--p2p-bootstrap", SEED, "--p2p-network-key", &key]);
+        host.run_with_key(&["--p2p-bootstrap", SEED]);
     }
     hosts[1].put("/first");
     hosts[0].wait_keys(1);
@@ -118,12 +117,12 @@ fn members_behind_nat_punch_a_hole_and_confirm_writes_without_the_relay() {
 #[ignore = "needs root for network namespaces"]
 fn dns_seed_leads_to_every_record_without_a_name_server() {
     let (_switch, [mut a, mut b, mut c]) = lan();
-    b.run(&[]);
-    c.run(&[]);
+    b.run_with_key(&[]);
+    c.run_with_key(&[]);
     let hosts = a.node.path("hosts");
     std::fs::write(a.node.path("resolv.conf"), "").unwrap();
     std::fs::write(&hosts, "").unwrap();
-    a.run(&["--p2p-bootstrap", "/dns4/seed.test/tcp/7071"]);
+    a.run_with_key(&["--p2p-bootstrap", "/dns4/seed.test/tcp/7071"]);
     wait_for("a DNS error", || {
         a.node.log().contains("cannot resolve the host name")
     });
@@ -136,6 +135,7 @@ fn dns_seed_leads_to_every_record_without_a_name_server() {
 #[ignore = "needs root for network namespaces"]
 fn ipv6_nodes_discover_each_other_over_tcp_and_quic() {
     let (_switch, mut hosts) = lan();
+    let ids = hosts.each_ref().map(|host| host.node.init());
     for (n, host) in (1..).zip(&mut hosts) {
         host.shell(&format!(
             "ip -4 addr flush dev eth0; ip addr add fd78::{n}/64 dev eth0 nodad"
@@ -152,6 +152,8 @@ fn ipv6_nodes_discover_each_other_over_tcp_and_quic() {
             "/ip6/fd78::1/tcp/7071",
             "--p2p-relay",
             "false",
+            "--p2p-allow",
+            &ids.join(","),
         ]);
     }
     hosts[2].wait_peers(2);
@@ -164,8 +166,8 @@ fn ipv6_nodes_discover_each_other_over_tcp_and_quic() {
 #[ignore = "needs root for network namespaces"]
 fn running_node_that_changes_its_ip_address_reconnects() {
     let (_switch, [mut a, mut b, _]) = lan();
-    a.run(&[]);
-    b.run(&["--p2p-bootstrap", SEED]);
+    a.run_with_key(&[]);
+    b.run_with_key(&["--p2p-bootstrap", SEED]);
     b.put("/before");
     a.wait_keys(1);
     let saved = a.node.path("data/peers");

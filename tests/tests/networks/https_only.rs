@@ -332,7 +332,8 @@ fn only_an_inherited_proxy_or_no_proxy_allows_direct_connections() {
 #[ignore = "needs root, tinyproxy, nginx and openssl"]
 fn seed_name_reaches_the_proxy_and_tls_unresolved() {
     let chain = Chain::new(Front::Tcp, 1, &[]);
-    let [mut seed, mut node] = [&chain.office, &chain.shop].map(|host| host.another_node(""));
+    let [mut seed, mut node] =
+        [&chain.office, &chain.shop].map(|host| host.another_node("").keyed());
     seed.set("KVDB_P2P_LISTEN", "/ip4/127.0.0.1/tcp/8001/ws")
         .spawn();
     node.set("KVDB_P2P_BOOTSTRAP", "/dns4/front.test/tcp/443/wss")

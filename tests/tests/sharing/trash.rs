@@ -77,11 +77,11 @@ fn assert_has_no_trash(node: &Node, cause: &str) {
 #[test]
 fn store_remembers_the_trash_until_the_setting_turns_it_off() {
     let mut plain = Node::new(program());
-    plain.start();
+    plain.set("KVDB_P2P_ENABLED", "false").start();
     assert_has_no_trash(&plain, "store.trash");
 
     let mut node = peer_with_a_loss();
-    node.start();
+    node.set("KVDB_P2P_ENABLED", "false").start();
     let status = node.status();
     assert_eq!(status["trash"]["entries"], 1);
     assert_eq!(status["trash"]["oldest_ms"], lost(&node, "/")[0].lost_ms);

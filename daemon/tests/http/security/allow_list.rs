@@ -24,12 +24,13 @@ fn await_peers(url: &str, nodes: &[&TestNode]) {
 }
 
 #[test]
-fn reload_admits_and_disconnects_peers_and_never_removes_the_list() {
+fn reload_admits_and_disconnects_peers_and_never_admits_all_key_holders() {
     let kept = TestNode::with_network();
     let other = TestNode::with_network();
     let seeds = [&kept, &other].map(|node| node.node().listen_addresses()[0].to_string());
     let verb = format!(
-        "run {LISTEN} --p2p-discovery false --p2p-bootstrap {}",
+        "run {LISTEN} --p2p-discovery false --p2p-network-key {} --p2p-bootstrap {}",
+        harness::NETWORK_KEY,
         seeds.join(",")
     );
     let directory = tempfile::tempdir().unwrap();

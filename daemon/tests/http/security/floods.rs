@@ -119,7 +119,7 @@ POST undo?prefix=/w&since_ms=0 | | 200
 DELETE trash | | 200
 POST purge?prefix=/&wait=0 | | 200
 GET purge?wait=60000 | | 200
-POST /v1/tickets | {"database":"d"} | 400
+POST /v1/tickets | {"database":"d","uses":0} | 400
 POST /v1/subscriptions | {"ticket_or_name":"kvdbticket1_"} | 400
 GET tickets | | 200
 POST revoke-ticket | {"ticket_or_id":"x"} | 400

@@ -101,33 +101,6 @@ async fn surplus_join_streams_of_a_guest_are_dropped() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn open_node_relays_only_on_request() {
-    let dir = tempfile::tempdir().unwrap();
-    let client = private_node(dir.path()).await;
-    for (restricted, open_relay) in [(false, false), (false, true), (true, false)] {
-        let dir = tempfile::tempdir().unwrap();
-        let network = NetworkOptions {
-            listen: vec![LOOPBACK.parse().unwrap()],
-            allow: restricted.then(|| [client.peer_id()].into()),
-            ..NetworkOptions::default()
-        };
-        let mut config = kvdb::NodeConfig::from(NodeOptions::new(dir.path()).network(network));
-        config.discovery.open_relay = open_relay;
-        let node = Node::open_with(config).await.unwrap();
-        client.let_in(node.peer_id()).await;
-        let peer = client
-            .probe(node.listen_addresses().remove(0))
-            .await
-            .unwrap();
-        let mut control = client.streams().unwrap();
-        let hop = control.open(peer, "/libp2p/circuit/relay/0.2.0/hop").await;
-        assert_eq!(hop.is_ok(), restricted || open_relay);
-        node.close().await.unwrap();
-    }
-    client.close().await.unwrap();
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn joiner_refuses_anonymous_fleet_changes_before_its_first_sync() {
     let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let member = up(dirs[0].path().to_str().unwrap());

@@ -36,30 +36,3 @@ pub(crate) fn host_name() -> String {
     let system = rustix::system::uname();
     system.nodename().to_string_lossy().into_owned()
 }
-
-/// Niceness is per thread on Linux.
-#[cfg(target_os = "linux")]
-pub(crate) fn priority_lowerer() -> impl Fn() + Send + Sync + 'static {
-    use rustix::process::{getpriority_process, setpriority_process};
-
-    /// The benchmark's `attack-p99` row measures the effect.
-    const ADDED_NICENESS: i32 = 15;
-    // An absolute value, because a thread inherits the niceness of the one that spawns it.
-    let nice = getpriority_process(None).unwrap_or(0);
-    let nice = nice.saturating_add(ADDED_NICENESS).min(19);
-    move || {
-        if let Err(error) = setpriority_process(None, nice) {
-            crate::log_once!(info, %error, "cannot lower the priority of the threads that serve peers");
-        }
-    }
-}
-
-#[cfg(not(target_os = "linux"))]
-pub(crate) fn priority_lowerer() -> impl Fn() + Send + Sync + 'static {
-    || {
-        crate::log_once!(
-            info,
-            "on this system, the threads that serve peers keep their priority, so unknown peers can slow this node's clients"
-        );
-    }
-}

@@ -41,7 +41,6 @@ use windows_sys::Win32::System::SystemInformation::{
 };
 use windows_sys::Win32::System::Threading::{
     GetCurrentProcess, GetCurrentThread, GetProcessHandleCount, GetThreadTimes, OpenProcessToken,
-    SetThreadPriority, THREAD_PRIORITY_LOWEST,
 };
 
 use crate::fs::Space;
@@ -437,11 +436,6 @@ pub(crate) fn handle_count() -> Option<usize> {
     // SAFETY: the process's pseudo handle is always valid, and the pointer is to a local.
     let read = unsafe { GetProcessHandleCount(GetCurrentProcess(), &raw mut count) };
     (read != 0).then_some(count as usize)
-}
-
-pub(super) fn lower_thread_priority() -> io::Result<()> {
-    // SAFETY: the thread's pseudo handle is always valid.
-    check(unsafe { SetThreadPriority(GetCurrentThread(), THREAD_PRIORITY_LOWEST) })
 }
 
 #[cfg(feature = "net")]

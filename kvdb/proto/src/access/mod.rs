@@ -1,6 +1,7 @@
 //! Per-peer access control. [`Gatekeeper`] applies a [`Policy`] to connections and protocols, and the replication state
 //! machine applies it to databases.
 
+mod allow;
 pub(crate) mod edge;
 mod gatekeeper;
 pub(crate) mod groups;
@@ -18,6 +19,7 @@ use crdt::{Block, DatabaseId};
 use libp2p_identity::PeerId;
 
 use crate::ids::PeerReplica;
+pub use allow::Allow;
 use edge::{EdgeRules, Scope};
 pub use gatekeeper::{Gatekeeper, Tier};
 use groups::{GroupRules, Owner, StreamNumber};
@@ -101,12 +103,12 @@ pub struct AccessRules {
     pub(crate) withheld: BTreeSet<DatabaseId>,
 }
 
-/// Everything that determines a peer's rights. The default admits anyone.
+/// Everything that determines a peer's rights. The default is that of a standalone node with a network key.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Policy {
-    /// The allow list, if there is one.
-    pub allow: Option<BTreeSet<PeerId>>,
-    /// Whether peers that are not on the allow list are admitted as guests.
+    /// The peers that need no ticket or invitation.
+    pub allow: Allow,
+    /// Whether other peers are admitted as guests.
     pub guests: bool,
     /// The rules that override `allow` and `guests`.
     pub rules: AccessRules,
@@ -119,18 +121,12 @@ impl Policy {
         match self.rules.peers.get(peer) {
             Some(access) => access,
             None if self.rules.role != LocalRole::Full => &Access::Refused,
-            None if self.allow.as_ref().is_none_or(|allow| allow.contains(peer)) => &Access::Peer,
+            None if self.allow.contains(peer) => &Access::Peer,
             None if self.rules.groups.peers.contains(peer) => &Access::Subscriber,
             None if self.rules.relays.contains(peer) => &Access::Relay,
             None if self.guests => &Access::Guest,
             None => &Access::Refused,
         }
-    }
-
-    /// Whether unknown peers may replicate.
-    #[must_use]
-    pub fn is_open_to_all(&self) -> bool {
-        self.allow.is_none() && self.rules.role == LocalRole::Full
     }
 
     /// Whether this node is neither a member nor an edge replica.
@@ -139,13 +135,13 @@ impl Policy {
         rules.role == LocalRole::Full && rules.peers.is_empty() && rules.reserved.is_empty()
     }
 
-    /// Whether this is a standalone node with an empty allow list that is in no group.
+    /// Whether this is a standalone node that needs a ticket of every peer, and is in no group.
     #[doc(hidden, alias = "internal")]
     #[must_use]
     pub fn expects_nobody(&self) -> bool {
         let groups = &self.rules.groups;
         self.is_standalone()
-            && self.allow.as_ref().is_some_and(BTreeSet::is_empty)
+            && self.allow.is_empty()
             && groups.peers.is_empty()
             && !groups.shared.keys().any(|it| groups.is_subscribed(it))
     }

@@ -12,7 +12,7 @@ fn peer(n: usize) -> PeerId {
 /// A private node that admits guests and has a rule for peer 0.
 fn policy(access: Access) -> Policy {
     let mut policy = Policy {
-        allow: Some([peer(0)].into()),
+        allow: Allow::Listed([peer(0)].into()),
         guests: true,
         ..Policy::default()
     };
@@ -52,6 +52,23 @@ fn rules_override_the_allow_list_per_database() {
             held.map(|(letter, _)| letter).collect::<String>()
         });
         assert_eq!(rights, expected, "{policy:?}");
+    }
+}
+
+#[test]
+fn only_a_network_key_admits_an_unlisted_peer() {
+    let access = |list: Option<[PeerId; 1]>, has_network_key| {
+        let policy = Policy {
+            allow: Allow::new(list.map(BTreeSet::from), has_network_key),
+            ..Policy::default()
+        };
+        policy.of(&peer(1)).clone()
+    };
+    assert_eq!(access(None, false), Access::Refused);
+    assert_eq!(access(None, true), Access::Peer);
+    for has_network_key in [false, true] {
+        assert_eq!(access(Some([peer(0)]), has_network_key), Access::Refused);
+        assert_eq!(access(Some([peer(1)]), has_network_key), Access::Peer);
     }
 }
 

@@ -111,7 +111,7 @@ fn block_of_another_author_needs_a_writer_that_builds_on_it() {
     let writer = crate::identity::peer_of(&Ed25519Signer::from_seed([1; 32]).public_key());
     let check = |writes| {
         let policy = Policy {
-            allow: Some(writer.into_iter().collect()),
+            allow: crate::access::Allow::Listed(writer.into_iter().collect()),
             ..Policy::default()
         };
         check_with(&file(&chain_of(writes)), "", policy)

@@ -43,13 +43,11 @@ use crate::moment::Moment;
 pub struct DiscoveryOptions {
     /// Finds peers through connected peers, and lets them forward this node's addresses. Default: on.
     pub enabled: bool,
-    /// Relays connections for peers if access is restricted, and accepts connections through peers. Default: on.
+    /// Relays connections for admitted peers, and accepts connections through peers. Default: on.
     pub relay: bool,
-    /// Relays even without an allow list or a network key, and thus for anyone. Default: off.
-    pub open_relay: bool,
     /// Addresses announced in place of the listen addresses, for a node behind port forwarding. Default: none.
     pub advertise: Vec<Multiaddr>,
-    /// The address that a `kvdb relay` has printed, for a standalone node with an allow list and no network key. Default: none.
+    /// The address that a `kvdb relay` has printed, for a standalone node without a network key. Default: none.
     pub relay_address: Option<Multiaddr>,
     /// Asks the router to forward the listen ports, by UPnP. Default: off.
     pub upnp: bool,
@@ -66,7 +64,6 @@ impl Default for DiscoveryOptions {
         Self {
             enabled: true,
             relay: true,
-            open_relay: false,
             advertise: Vec::new(),
             relay_address: None,
             upnp: false,

@@ -8,9 +8,9 @@ use super::{Health, Monitor, Reason};
 const LASTING: &[Reason] = &[
     Reason::DatabaseUnshared,
     Reason::Isolated,
-    Reason::OpenAccess,
     Reason::Paused,
     Reason::PeerUnreachable,
+    Reason::PeersNotAdmitted,
     Reason::Removed,
     Reason::RestrictionUnheard,
     Reason::SeedUnreachable,

@@ -22,6 +22,7 @@ use crate::moment::Moment;
 /// The findings that can explain why a node is isolated.
 const ISOLATION_CAUSES: &[Reason] = &[
     Reason::Removed,
+    Reason::PeersNotAdmitted,
     Reason::GenerationConflict,
     Reason::Refused,
     Reason::HandshakeFailed,
@@ -135,6 +136,7 @@ impl Monitor {
             for (peer, message) in std::mem::take(&mut self.absences.warnings) {
                 findings.reword(Reason::PeerUnreachable, Subject::peer(peer), message);
             }
+            report_former_peers(&network.former_peers, &mut findings);
             check_node(
                 &network,
                 &sample,
@@ -356,6 +358,21 @@ fn check_pair(pair: &ReplicaPair, lag: &Lag, now: Moment) -> Option<(Reason, &'s
             "the peer's blocks are not being merged here; check this node's disk and `kvdb quarantine NAME`",
         ))
     }
+}
+
+/// Prints the setting that would admit the peers with which this node used to sync.
+fn report_former_peers(peers: &BTreeSet<PeerId>, findings: &mut Findings) {
+    if peers.is_empty() {
+        return;
+    }
+    let ids: Vec<String> = peers.iter().map(|peer| format!("\"{peer}\"")).collect();
+    let message = format!(
+        "this node no longer admits the peers that it used to sync with. A listed peer can read and write every database that is not \
+         shared by tickets, so keep only the ids that you trust, or none, and put this line at the top of kvdb.toml (or below [p2p], \
+         without the prefix) and restart the node: p2p.allow = [{}]",
+        ids.join(", ")
+    );
+    findings.add_node(Reason::PeersNotAdmitted, message);
 }
 
 /// Reports unreachable seeds, databases without peers, and isolation.

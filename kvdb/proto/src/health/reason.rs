@@ -113,8 +113,8 @@ reasons! {
     Quarantine = "quarantine", Warning, after 30 s;
     /// A fleet database has fewer ready holders than configured.
     UnderReplicated = "under_replicated", Warning, after 3 s;
-    /// Any host that reaches this node can read and write its databases.
-    OpenAccess = "open_access", Warning, after 0 s;
+    /// This node used to sync with peers that need a network key or an allow list, and has neither.
+    PeersNotAdmitted = "peers_not_admitted", Warning, after 0 s;
     /// This node's clock differs from those of the other nodes.
     ClockSkew = "clock_skew", Warning, after 3 s;
     /// A write or sync has not returned.

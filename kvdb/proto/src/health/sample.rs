@@ -1,6 +1,6 @@
 //! The monitor's input: a node's state at one moment.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::{DatabaseId, DatabaseName, VersionVector};
 use libp2p_identity::PeerId;
@@ -50,6 +50,8 @@ pub struct NetworkSample {
     pub edge_replica: bool,
     /// Peers that are connected, recently failed, or known to have an open database.
     pub peers: BTreeMap<PeerId, PeerSample>,
+    /// The peers that synced without a ticket in an earlier run, if the node has neither a network key nor an allow list now.
+    pub former_peers: BTreeSet<PeerId>,
     /// The bootstrap addresses that cannot be reached.
     pub seeds: BTreeMap<Multiaddr, Fault>,
 }

@@ -108,8 +108,8 @@ impl Monitor {
             .collect();
 
         let earlier = std::mem::take(&mut self.absences).offline;
-        self.absences.has_only_subscribers = policy.allow.as_ref().is_some_and(BTreeSet::is_empty)
-            && rules.shared.keys().any(|it| rules.is_subscribed(it));
+        self.absences.has_only_subscribers =
+            policy.allow.is_empty() && rules.shared.keys().any(|it| rules.is_subscribed(it));
         for (id, peer) in network.peers.iter().filter(|(_, peer)| !peer.connected) {
             let is_listed = *policy.of(id) != Access::Subscriber;
             let noticed = earlier.get(id).copied().unwrap_or(now);

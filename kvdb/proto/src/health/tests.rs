@@ -1,8 +1,8 @@
 use crdt::{ReplicaId, VersionVector};
 
 use super::*;
-use crate::access::Policy;
 use crate::access::groups::Subscribers;
+use crate::access::{Allow, Policy};
 use crate::discovery::DialFailure;
 use crate::limits::MAX_LISTED_CONDITIONS;
 use crate::replication::testing::database;
@@ -50,7 +50,7 @@ impl Rig {
         let mut subscribers = Subscribers::default();
         subscribers.peers.extend(others.iter().chain([&rig.id]));
         subscribers.writers.clone_from(&subscribers.peers);
-        rig.policy.allow = Some([].into());
+        rig.policy.allow = Allow::Unset;
         rig.policy.rules.groups.share(database("d"), subscribers);
         rig.peer.connected = false;
         rig.peer.wanted = true;
@@ -304,12 +304,12 @@ fn refused_seed_is_a_fault_only_for_a_node_without_peers() {
         allow,
         ..Default::default()
     };
-    let open = policy(None);
-    let closed = policy(Some([].into()));
+    let keyed = policy(Allow::KeyHolders);
+    let closed = policy(Allow::Unset);
     assert!(!internal::is_shut_out(&failure, &sample, &closed));
     sample.peers.entry(PeerId::random()).or_default().connected = true;
     assert!(internal::is_shut_out(&failure, &sample, &closed));
-    assert!(!internal::is_shut_out(&failure, &sample, &open));
+    assert!(!internal::is_shut_out(&failure, &sample, &keyed));
 }
 
 #[test]
@@ -408,9 +408,9 @@ fn offline_subscriber_does_not_hide_other_faults() {
     });
     assert_eq!(rig.reasons(11), [Reason::PeerBanned]);
     rig.peer.fault = None;
-    rig.policy.allow = Some([PeerId::random()].into());
+    rig.policy.allow = Allow::Listed([PeerId::random()].into());
     assert_eq!(rig.reasons(11), []);
-    rig.policy.allow = Some([rig.id].into());
+    rig.policy.allow = Allow::Listed([rig.id].into());
     assert_eq!(rig.reasons(11), [Reason::Isolated, Reason::PeerUnreachable]);
 }
 

@@ -27,7 +27,7 @@ pub use crate::moment::Moment;
 /// Per-peer access control. [`Gatekeeper`](access::Gatekeeper) applies a [`Policy`](access::Policy) to connections and protocols, and the
 /// replication state machine applies it to databases.
 pub mod access {
-    pub use crate::access::{Access, AccessRules, Gatekeeper, LocalRole, Policy, Tier};
+    pub use crate::access::{Access, AccessRules, Allow, Gatekeeper, LocalRole, Policy, Tier};
 }
 
 /// Replication limits: bounds on the memory, traffic and time that a peer can consume.

@@ -33,8 +33,11 @@ struct Node {
     net: NetHandle,
 }
 
+/// Admits the identities of all seeds.
 fn options() -> NetworkOptions {
+    let ids = (0..=u8::MAX).map(|seed| keypair(seed).public().to_peer_id());
     NetworkOptions {
+        allow: Some(ids.collect()),
         listen: vec!["/ip4/127.0.0.1/tcp/0".parse().unwrap()],
         ..NetworkOptions::default()
     }
@@ -163,7 +166,7 @@ async fn three_in_a_line_over_quic_and_tcp_converge() {
     let db = database("d");
     let quic = NetworkOptions {
         listen: vec!["/ip4/127.0.0.1/udp/0/quic-v1".parse().unwrap()],
-        ..NetworkOptions::default()
+        ..options()
     };
     let a = Node::start(1, quic).await;
     let b = Node::start(2, dialling(options(), &[&a])).await;

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use harness::{Node, loopback};
+use harness::Node;
 use serde_json::Value;
 use tempfile::TempDir;
 use ureq::Agent;
@@ -85,10 +85,10 @@ impl Peer {
         let mut command;
         match self.system {
             System::Kvdb => {
-                let listen = format!("{},/ip4/127.0.0.1/udp/{port}/quic-v1", loopback(port));
                 self.node
                     .bootstrap(&self.seeds)
-                    .set("KVDB_P2P_LISTEN", listen)
+                    .set("KVDB_P2P_NETWORK_KEY", harness::NETWORK_KEY)
+                    .set("KVDB_STORE_TRASH", "false")
                     .set("KVDB_HTTP_LISTEN", format!("[::1]:{http}"));
                 command = self.node.server(&["run", "--databases", "demo"]);
             }

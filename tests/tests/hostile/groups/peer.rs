@@ -10,7 +10,7 @@ use kvdb_sharing::{GroupId, Redeemer, Request, Response, Right, Ticket};
 use libp2p::StreamProtocol;
 
 use super::roster::{Identity, RawRoster};
-use super::{Adversary, Arena, fix_priority, smaller_than};
+use super::{Adversary, Arena, smaller_than};
 use crate::ownerless;
 
 pub(super) const GROUP: StreamProtocol = StreamProtocol::new("/kvdb/group/2");
@@ -60,7 +60,7 @@ impl SharedArena {
 
     pub(super) fn founded(has_owner: bool) -> Self {
         let [mut victim, honest] = [(); 2].map(|()| {
-            let mut node = fix_priority(Node::new(program()));
+            let mut node = Node::new(program());
             start(&mut node);
             node
         });

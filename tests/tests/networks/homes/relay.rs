@@ -63,10 +63,15 @@ fn relay_and_strangers_get_no_data() {
     let address = relay.start_relay();
     let with_relay = format!("peer --relay {address}");
     let [a, b] = [0, 1].map(|n| homes[n].laptop().running(&with_relay));
-    // This node admits anyone, and has a database `default` too.
+    // This node admits the other two, and has a database `default` too.
+    let statuses = [&a, &b].map(|machine| machine.json("/v1/status").unwrap());
+    let ids = statuses
+        .each_ref()
+        .map(|status| status["peer_id"].as_str().unwrap());
+    let ids = ids.join(",");
     let seed = format!("/ip4/{}/tcp/7071", relay.host.address);
-    let open = format!("run --data-dir data --p2p-bootstrap {seed}");
-    let stranger = homes[2].laptop().running(&open);
+    let command = format!("run --data-dir data --p2p-bootstrap {seed} --p2p-allow {ids}");
+    let stranger = homes[2].laptop().running(&command);
     a.share_with(&[&b]);
     a.run("put /private confidential");
     a.run("put /shared confidential --db notes --require 2 --deadline 1m");

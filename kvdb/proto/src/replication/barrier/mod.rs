@@ -5,8 +5,6 @@
 mod copies;
 pub(super) mod presence;
 
-use std::collections::BTreeSet;
-
 use crdt::{DatabaseId, VersionVector};
 
 use crate::PeerId;
@@ -34,8 +32,7 @@ impl Policy {
         if rules.groups.is_shared(database) {
             return (!rules.groups.has_other_writer(database)).then_some(Isolation::OnlyWriter);
         }
-        let needs_ticket =
-            self.is_standalone() && self.allow.as_ref().is_some_and(BTreeSet::is_empty);
+        let needs_ticket = self.is_standalone() && self.allow.is_empty();
         needs_ticket.then_some(Isolation::Private)
     }
 

@@ -1,13 +1,11 @@
 //! The interface between replication and discovery.
 
-use std::collections::BTreeSet;
-
 use crdt::DatabaseId;
 use libp2p_identity::PeerId;
 use multiaddr::Multiaddr;
 
 use super::{Moment, NetMachine, Output};
-use crate::access::{Access, Tier};
+use crate::access::{Access, Allow, Tier};
 use crate::discovery::{DialFailure, Discovery, Replication};
 
 impl<R> NetMachine<R> {
@@ -54,15 +52,10 @@ impl<R> NetMachine<R> {
         !is_standalone || self.access().of(peer).tier() == Some(Tier::Full)
     }
 
-    /// Dials the peers that are on the allow list now, but not on the earlier list `before`.
+    /// Dials the peers that are on the allow list now, and that `before` did not admit.
     #[doc(hidden, alias = "internal")]
-    pub fn dial_added_peers(
-        &mut self,
-        discovery: &mut Discovery,
-        before: &BTreeSet<PeerId>,
-        now: Moment,
-    ) {
-        let listed = self.access().allow.iter().flatten().copied();
+    pub fn dial_added_peers(&mut self, discovery: &mut Discovery, before: &Allow, now: Moment) {
+        let listed = self.access().allow.listed();
         let added: Vec<PeerId> = listed.filter(|it| !before.contains(it)).collect();
         for peer in added {
             self.retry(peer, now);

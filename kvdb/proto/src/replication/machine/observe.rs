@@ -77,6 +77,7 @@ impl<R> NetMachine<R> {
         }
         NetworkSample {
             peers,
+            former_peers: self.sync.former_peers(),
             edge_replica: self.access().rules.role != LocalRole::Full,
             ..NetworkSample::default()
         }

@@ -7,6 +7,7 @@ use libp2p_identity::PeerId;
 
 use super::session::Session;
 use super::{Frame, Local, Moment, Output, Policy, SyncMachine};
+use crate::access::Allow;
 use crate::ids::PeerReplica;
 use crate::limits::replication::{MAX_DROPPED_DATABASES, MAX_KNOWN_HOLDERS};
 use crate::peer_status::Holders;
@@ -207,6 +208,20 @@ impl SyncMachine {
         let mut holders = self.recorded(database);
         holders.retain(|peer, _| self.access.awaits(peer, database));
         holders
+    }
+
+    /// The recorded peers of the databases that are not shared by tickets, if this is a standalone node whose user has set neither a
+    /// network key nor an allow list. A removed subscriber is not among them.
+    pub(crate) fn former_peers(&self) -> BTreeSet<PeerId> {
+        if self.access.allow != Allow::Unset || !self.access.is_standalone() {
+            return BTreeSet::new();
+        }
+        let groups = &self.access.rules.groups;
+        let recorded = self.offline.0.iter();
+        let unshared = recorded.filter(|(database, _)| !groups.is_shared(database));
+        unshared
+            .flat_map(|(_, peers)| peers.keys().copied())
+            .collect()
     }
 
     fn recorded(&self, database: &DatabaseId) -> BTreeMap<PeerId, VersionVector> {
