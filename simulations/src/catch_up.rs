@@ -102,18 +102,10 @@ impl World {
                 let survey = view.and_then(|view| catch_up::survey(&view, goal, &splits).ok());
                 Event::Surveyed(database, ticket, survey)
             }
-            Action::ReadHistory(database, session, mut cursor) => {
-                let view = process.engine.store().view(&database).ok();
-                let blocks = view.and_then(|view| cursor.read(&view).ok());
-                Event::HistoryRead(session, cursor, blocks)
-            }
             Action::Stage(database, step) => {
                 let (task, taken) = MirrorTask::new(database, step);
                 let replied = move |world: &mut Self, reply| {
                     let taken = taken.get().filter(|_| matches!(reply, Reply::Done(Ok(()))));
-                    if taken.is_some_and(|it| it.is_backfilled) {
-                        world.count("history_backfilled");
-                    }
                     if taken.is_some_and(|it| !it.wanted.is_empty()) {
                         world.count("values_fetched_by_name");
                     }

@@ -409,7 +409,7 @@ impl<'a> WorldView<'a> {
         let database = *database;
         let batches = self.history(node).0.iter().flat_map(|batch| batch.iter());
         batches
-            .filter(move |set| set.database == database && !set.is_backfill())
+            .filter(move |set| set.database == database)
             .flat_map(|set| set.blocks.iter().map(|(_, block)| block))
     }
 }

@@ -463,13 +463,6 @@ impl WriteSet {
         matches!(self.snapshot[..], [Discard, Switch { .. } | Replace { .. }])
     }
 
-    /// Whether the set's blocks were merged earlier, and now enter the history below the log floor. Its floors then fall.
-    #[doc(hidden, alias = "internal")]
-    #[must_use]
-    pub fn is_backfill(&self) -> bool {
-        !self.blocks.is_empty() && self.vv.is_empty()
-    }
-
     /// Whether nothing is to be written.
     #[must_use]
     pub fn is_empty(&self) -> bool {

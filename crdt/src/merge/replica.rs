@@ -1,7 +1,6 @@
 //! The replica state machine: the I/O-free logic of one node's copy of a database.
 
 mod adopt;
-mod backfill;
 mod merge;
 mod seal;
 mod writer;
@@ -29,7 +28,6 @@ use crate::merge::inheritance::Inheritance;
 use crate::merge::pending::{Pending, PendingLimits};
 use crate::merge::quarantine::{Conflicts, Quarantined};
 use crate::merge::value_hashes::ValueHashes;
-use backfill::Backfill;
 use seal::Sealer;
 use writer::{CurrentWriter, Writer};
 
@@ -65,7 +63,6 @@ pub struct Replica {
     merged: VersionVector,
     heads: Heads,
     floors: VersionVector,
-    pub(crate) backfill: Backfill,
     clock: Clock,
     meta: Meta,
     pending: Pending,
@@ -99,7 +96,6 @@ impl Replica {
             vv: state.vv,
             heads: state.heads,
             floors: state.floors,
-            backfill: Backfill::default(),
             clock: Clock::resume(state.meta.clock),
             meta: state.meta,
             pending: Pending::new(limits),
@@ -301,9 +297,6 @@ impl Replica {
         view: &V,
         turn: &mut Turn,
     ) -> Result<(), V::Error> {
-        if self.backfill == Backfill::Open {
-            self.backfill = Backfill::Closed;
-        }
         let mut blocks = 0;
         let mut bytes = 0;
         for entry in view.log(self.meta.log_floor + 1).take(limit) {

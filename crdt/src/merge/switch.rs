@@ -45,7 +45,6 @@ impl Replica {
             joined,
             writes,
         } = last;
-        self.backfill = self.reserve_revisions(&joined);
         let mut after = Switched {
             before: view,
             patched: BTreeMap::new(),

@@ -201,7 +201,6 @@ impl Contents {
         }
         for (replica, seq) in &set.truncation.floors {
             self.floors.raise(*replica, *seq);
-            self.floors.lower(*replica, *seq);
         }
     }
 }

@@ -23,8 +23,6 @@ mutations! {
     VisitsForgotten "expiry-visits-forgotten" "A subscriber deletes expired values only while all others are connected."
     RosterChangeIgnored "expiry-roster-change-ignored" "The count of synced subscribers goes on after one of them has left."
     UpdateUnawaited "expiry-update-unawaited" "A subscriber deletes an expired update before its author has merged a concurrent renewal."
-    HubGetsRows "group-hub-gets-rows" "A new reader gets only rows although an absent subscriber needs the blocks."
-    HubGetsLongHistory "group-hub-gets-long-history" "A new reader gets the history, however long it is."
     HubForgetsUnmet "group-hub-forgets-unmet" "A reader discards history that a subscriber which it has never met may need."
     MoversUnawaited "expiry-movers-unawaited" "A new group deletes expired values before the nodes of the old one have moved."
     MoveMergesUnasked "group-move-merges-unasked" "A node that moves to a new group merges its extra blocks without being told to."

@@ -226,14 +226,9 @@ impl SubscriptionView<'_> {
         let at_connected: Vec<_> = connected.map(|(peer, it)| held(copy, peer, it)).collect();
         let at_writers = union(acknowledged.chain(&at_connected));
         let unsent = missing(merged, &at_writers);
-        let at_readers = sessions.iter().map(|(peer, reader)| {
-            // A reader can forward the writes only once it has their history.
-            if reader.is_backfilling {
-                unsent
-            } else {
-                missing(merged, &held(copy, peer, reader))
-            }
-        });
+        let at_readers = sessions
+            .iter()
+            .map(|(peer, reader)| missing(merged, &held(copy, peer, reader)));
         match at_readers.max() {
             Some(lacked) if at_connected.is_empty() => unsent.min(lacked),
             None if self.group.is_some_and(|it| it.joined_peers().is_empty()) => 0,

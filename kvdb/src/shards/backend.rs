@@ -11,7 +11,7 @@ use kvdb_proto::error::ReadError;
 use kvdb_proto::replication::backend::{
     Backend, BackendError, LogSource, SnapshotView, opened_view,
 };
-use kvdb_proto::replication::internal::catch_up::{HistoryCursor, MirrorSummaries, survey};
+use kvdb_proto::replication::internal::catch_up::{MirrorSummaries, survey};
 use kvdb_proto::replication::ranges::{RangeRead, RangeTask, read_range};
 use kvdb_proto::replication::sync::{OpenedView, ReadChunk};
 
@@ -94,14 +94,6 @@ impl Backend for EngineBackend {
             Ok(survey(&store.snapshot(database)?, goal, splits))
         })?
         .map_err(|error| BackendError(error.to_string()))
-    }
-
-    fn read_history(
-        &self,
-        database: &DatabaseId,
-        cursor: &mut HistoryCursor,
-    ) -> Result<Vec<bytes::Bytes>, BackendError> {
-        self.read(database, |store| cursor.read(&store.snapshot(database)?))
     }
 
     async fn stage_mirror(

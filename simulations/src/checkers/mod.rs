@@ -286,13 +286,7 @@ impl Checkers {
                 }
                 self.switches += 1;
             }
-            if set.is_backfill()
-                && let Err(what) = self.model.backfill(node, set)
-            {
-                self.broken = Some("causal closure");
-                return Err(what);
-            }
-            for (_, block) in set.blocks.iter().filter(|_| !set.is_backfill()) {
+            for (_, block) in &set.blocks {
                 let new = !self.model.blocks.contains_key(&(set.database, block.dot()));
                 // The blocks of a term are sealed on a snapshot, before they are merged. So are a rebase's deletes.
                 let local = new

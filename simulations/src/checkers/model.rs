@@ -105,25 +105,6 @@ impl Copy {
         }
     }
 
-    /// Puts merged blocks at the front of the log, which must stay in causal order.
-    fn backfill(&mut self, set: &WriteSet) -> Result<(), String> {
-        for (revision, block) in set.blocks.iter().rev() {
-            let dot = block.dot();
-            let is_logged = |wanted| self.log.contains(&Some(wanted));
-            if !self.merged.contains(&dot) || is_logged(dot) || needs(block).any(is_logged) {
-                return Err(format!("backfills {dot} out of order"));
-            }
-            let at = usize::try_from(revision - 1).ok();
-            let slot = at.and_then(|at| self.log.get_mut(at));
-            let Some(slot @ None) = slot.filter(|_| *revision == self.floor) else {
-                return Err(format!("backfills {dot} at revision {revision}"));
-            };
-            *slot = Some(dot);
-            self.floor -= 1;
-        }
-        Ok(())
-    }
-
     /// Only the revision and the request outcomes outlast a replacement.
     fn discard_blocks(&mut self) {
         let old = std::mem::take(self);
@@ -441,21 +422,8 @@ impl Model {
                 })?);
             }
         }
-        // A first copy may leave a revision unused for each block, for a backfill.
-        let reserved = brought.len() as u64;
-        if copy.log.is_empty() && set.meta.log_floor == reserved {
-            copy.log.resize(brought.len(), None);
-            copy.floor = reserved;
-        }
         copy.switch(&brought, &self.forgotten);
         Ok(())
-    }
-
-    /// Records a backfill.
-    pub(super) fn backfill(&mut self, node: NodeId, set: &WriteSet) -> Result<(), String> {
-        let copy = self.copies.entry(CopyId::new(node, set.database));
-        let outcome = copy.or_default().backfill(set);
-        outcome.map_err(|what| format!("n{node} {what}"))
     }
 
     /// Drops history and outcomes of requests from a node's copy.
@@ -520,10 +488,6 @@ impl Model {
             for set in batch.iter().filter(|set| set.database == database) {
                 if switches(set) {
                     self.switch_copy(&mut copy, set)?;
-                }
-                if set.is_backfill() {
-                    copy.backfill(set)?;
-                    continue;
                 }
                 for (_, block) in &set.blocks {
                     self.register(block);

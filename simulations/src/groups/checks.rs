@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crdt::snapshot::Purpose;
 use crdt::{Change, Dot, RequestId, SnapshotWrite, Store as _, VersionVector, View as _, WriteSet};
-use kvdb_proto::replication::internal::catch_up::{BackfillFrame, CatchUpFrame};
+use kvdb_proto::replication::internal::catch_up::CatchUpFrame;
 use kvdb_proto::replication::machine::Output;
 use kvdb_proto::replication::wire::{Frame, SnapshotFrame};
 use kvdb_sharing::{Group, Right, Rollback, Roster, union};
@@ -259,12 +259,7 @@ impl World {
         peer: &kvdb_proto::PeerId,
         frame: &CatchUpFrame,
     ) {
-        let has_data = match frame {
-            CatchUpFrame::Data(..) | CatchUpFrame::Piece(..) => true,
-            CatchUpFrame::Backfill(BackfillFrame::Blocks(blocks)) => !blocks.is_empty(),
-            _ => false,
-        };
-        if has_data {
+        if matches!(frame, CatchUpFrame::Data(..) | CatchUpFrame::Piece(..)) {
             self.audit_receiver(id, peer);
         }
     }

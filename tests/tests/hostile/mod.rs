@@ -12,8 +12,6 @@ pub(crate) mod storms;
 
 // The benchmark includes this module, but has neither these tests' dependencies nor a use for them.
 #[cfg(test)]
-mod backfill;
-#[cfg(test)]
 mod catch_up;
 #[cfg(test)]
 mod groups;

@@ -345,7 +345,7 @@ impl<S: Store> Engine<S> {
                     continue;
                 }
                 Task::Mirror(task) => {
-                    set(replies, index, Reply::Done(self.mirror_step(task, outcome)));
+                    set(replies, index, Reply::Done(self.mirror_step(task)));
                     continue;
                 }
             };

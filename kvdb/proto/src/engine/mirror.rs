@@ -8,11 +8,10 @@ use crdt::internal::mirror::{
     Changes, Entry, Goal, Header, Mirror, MirrorError, Preserved, RecordWrite, Span, Wanted,
 };
 use crdt::snapshot::SnapshotError;
-use crdt::{Block, DatabaseId, Dot, Durability, SnapshotHead, SnapshotWrite, Store, View as _};
+use crdt::{DatabaseId, Dot, Durability, SnapshotHead, SnapshotWrite, Store, View as _};
 
 use super::join::Staging;
 use super::machine::Engine;
-use super::turn::{Advance, TurnOutcome};
 use super::types::WriteError;
 
 /// The largest difference that is applied to the live rows, in one commit. A larger one builds new rows piece by piece.
@@ -51,8 +50,6 @@ pub enum MirrorStep {
         keys: u64,
         /// Whether to discard the staged records even if the goal is the same.
         is_fresh: bool,
-        /// The rows are a relay's first copy, so [`Self::Backfill`] may follow them.
-        expects_backfill: bool,
     },
     /// Applies parts of the sender's response to the mirror.
     Take(Vec<Received>),
@@ -60,8 +57,6 @@ pub enum MirrorStep {
     Finish(SnapshotHead, u64),
     /// Ends an unfinished pass, and keeps its records.
     Stop,
-    /// Adds blocks that the applied mirror covers to the history, newest first.
-    Backfill(Vec<Block>),
 }
 
 /// The result of a step.
@@ -71,8 +66,6 @@ pub struct Taken {
     pub wanted: Vec<Wanted>,
     /// Why the sender's response is invalid, if it is.
     pub invalid: Option<SnapshotError>,
-    /// The history has all blocks of a [`MirrorStep::Backfill`].
-    pub is_backfilled: bool,
 }
 
 /// A step for the engine, which replies with `Done`.
@@ -101,7 +94,6 @@ impl MirrorTask {
     pub(crate) fn bytes(&self) -> usize {
         match &self.step {
             MirrorStep::Take(all) => all.iter().map(Received::bytes).sum(),
-            MirrorStep::Backfill(blocks) => blocks.iter().map(|it| it.bytes().len()).sum(),
             _ => 0,
         }
     }
@@ -129,11 +121,7 @@ fn failure(error: impl std::fmt::Display) -> WriteError {
 }
 
 impl<S: Store> Engine<S> {
-    pub(super) fn mirror_step(
-        &mut self,
-        task: MirrorTask,
-        outcome: &mut TurnOutcome,
-    ) -> Result<(), WriteError> {
+    pub(super) fn mirror_step(&mut self, task: MirrorTask) -> Result<(), WriteError> {
         let database = task.database;
         let mut taken = Taken::default();
         let ended = || failure("the comparison with the sender was interrupted");
@@ -143,14 +131,8 @@ impl<S: Store> Engine<S> {
                 witness,
                 sender,
                 is_fresh,
-                expects_backfill,
                 ..
-            } => {
-                self.start_pass(database, goal, witness, sender, is_fresh)?;
-                if let Some(replica) = self.open.get_mut(&database).filter(|_| expects_backfill) {
-                    replica.expect_backfill();
-                }
-            }
+            } => self.start_pass(database, goal, witness, sender, is_fresh)?,
             MirrorStep::Take(all) => {
                 let goal = self.passes.get(&database).ok_or_else(ended)?.goal;
                 taken = self.take(database, goal, all)?;
@@ -164,14 +146,6 @@ impl<S: Store> Engine<S> {
                 self.joins.insert(database, None);
             }
             MirrorStep::Stop => drop(self.passes.remove(&database)),
-            MirrorStep::Backfill(blocks) => {
-                let replica = self.open.get_mut(&database).ok_or(WriteError::Closed)?;
-                let (step, is_complete) = replica.backfill(blocks);
-                for step in self.commit([step].into(), Durability::Buffered)? {
-                    outcome.advanced.push(Advance::of(step, Vec::new()));
-                }
-                taken.is_backfilled = is_complete;
-            }
         }
         task.taken.get_or_init(|| taken);
         Ok(())
@@ -257,11 +231,7 @@ impl<S: Store> Engine<S> {
         let Changes {
             wanted, invalid, ..
         } = changes;
-        Ok(Taken {
-            wanted,
-            invalid,
-            ..Taken::default()
-        })
+        Ok(Taken { wanted, invalid })
     }
 
     fn write_mirror(

@@ -216,30 +216,21 @@ impl Space {
             && (self.free < self.reserve / 4 || !oversized.may_free_space(database))
     }
 
-    /// The reply to a put or a backfill for which the disk has no space.
-    fn refuse_task<S: Store>(
+    /// The reply to a put for which the disk has no space.
+    fn refuse_put<S: Store>(
         self,
         task: &Task,
         engine: &Engine<S>,
         policy: &Policy,
     ) -> Option<Reply> {
-        let error = |database| self.refusal(engine, policy, database);
-        match task {
-            Task::Write(database, write, _)
-                if self.refuses_puts(engine)
-                    && !policy.rules.reserved.contains(database)
-                    && write.ops.iter().any(|op| op.action.value().is_some())
-                    && !is_retry(engine.store(), database, write) =>
-            {
-                Some(Reply::Written(Err(error(database))))
-            }
-            Task::Mirror(MirrorTask {
-                database,
-                step: MirrorStep::Backfill(_),
-                ..
-            }) if self.refuses_puts(engine) => Some(Reply::Done(Err(error(database)))),
-            _ => None,
-        }
+        let Task::Write(database, write, _) = task else {
+            return None;
+        };
+        let is_refused = self.refuses_puts(engine)
+            && !policy.rules.reserved.contains(database)
+            && write.ops.iter().any(|op| op.action.value().is_some())
+            && !is_retry(engine.store(), database, write);
+        is_refused.then(|| Reply::Written(Err(self.refusal(engine, policy, database))))
     }
 
     /// Removes from a turn the work for which the disk has no space.
@@ -259,7 +250,7 @@ impl Space {
         let is_limited = |database: &DatabaseId| !policy.rules.reserved.contains(database);
         let is_exhausted = self.level == Level::Exhausted;
         for (index, mut task) in std::mem::take(tasks).into_iter().enumerate() {
-            if let Some(item) = self.refuse_task(&task, engine, policy) {
+            if let Some(item) = self.refuse_put(&task, engine, policy) {
                 screened.removed.push(Indexed { index, item });
                 continue;
             }

@@ -285,14 +285,6 @@ pub(crate) const NEWCOMER_BYTES: usize = 64 << 10;
 pub(crate) const MAX_ASKED_ITEMS: usize = 1_024;
 /// Maximum bytes of positions or keys in one catch-up request, not counting its last item.
 pub(crate) const MAX_ASKED_BYTES: usize = 128 << 10;
-/// How much larger than the current keys and values the history for a new reader may be.
-pub(crate) const BACKFILL_SLACK_BYTES: u64 = 1 << 20;
-/// The size of a backfill's frame, unless it has one larger block.
-pub(crate) const BACKFILL_FRAME_BYTES: usize = 256 << 10;
-/// Maximum blocks in a backfill's frame. It bounds the time for which the receiver checks signatures at once.
-pub(crate) const MAX_BACKFILL_BLOCKS: usize = 512;
-/// Maximum writer ids in a request for a backfill, so that it fits a catch-up frame.
-pub(crate) const MAX_BACKFILL_WRITERS: usize = 16_384;
 /// The target transfer time of a catch-up response. The receiver adapts the response size to it.
 pub(crate) const RESPONSE_TIME: Duration = Duration::from_secs(2);
 /// The initial and smallest size budget of a catch-up response: [`RESPONSE_TIME`] at 64 kbit/s.

@@ -2,7 +2,6 @@
 
 use std::future::Future;
 
-use bytes::Bytes;
 use crdt::internal::mirror::{Goal, Request, Response, Split};
 use crdt::limits::CHUNK_BYTES;
 use crdt::snapshot::{Piece, chunk_hash, read_piece, snapshot_head};
@@ -14,7 +13,6 @@ use thiserror::Error;
 
 use super::ranges::{RangeRead, RangeTask};
 use super::sync::catch_up::MirrorSummaries;
-use super::sync::catch_up::backfill::HistoryCursor;
 use super::sync::{OpenedView, ReadChunk, ReadFrom};
 use crate::engine::mirror::{MirrorStep, Taken};
 use crate::engine::types::{Delivery, LogChunk, WriteError};
@@ -117,16 +115,6 @@ pub trait Backend: LogSource + Clone + Send + Sync + 'static {
         _: &[Split],
     ) -> Result<MirrorSummaries, BackendError> {
         Err(BackendError(NO_MIRRORS.to_owned()))
-    }
-
-    /// Reads the next blocks for a new read-only subscriber. Blocks the thread.
-    #[doc(hidden, alias = "internal")]
-    fn read_history(
-        &self,
-        _: &DatabaseId,
-        _: &mut HistoryCursor,
-    ) -> Result<Vec<Bytes>, BackendError> {
-        Ok(Vec::new())
     }
 
     #[doc(hidden)]

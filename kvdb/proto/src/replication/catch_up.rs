@@ -8,11 +8,9 @@ use crdt::{DatabaseId, View};
 use super::Moment;
 use super::machine::{Epoch, NetMachine, Output};
 use super::sync::catch_up::Transfer;
-pub use super::sync::catch_up::backfill::HistoryCursor;
 pub use super::sync::catch_up::pass::{Pass, Unexpected};
 pub use super::sync::catch_up::{Action, CatchUpOptions, Event, MirrorSummaries, Verify};
 use crate::PeerId;
-pub use crate::wire::backfill::BackfillFrame;
 pub use crate::wire::catch_up::{AnyFrame, CatchUpFrame};
 pub use crate::wire::spread::SpreadFrame;
 

@@ -44,8 +44,6 @@ impl Local {
         }
         for (replica, seq) in &progress.floors {
             self.floors.raise(*replica, *seq);
-            // A backfill lowers floors.
-            self.floors.lower(*replica, *seq);
         }
         // A durability-only event has no revision or digest.
         if progress.revision >= self.revision {

@@ -27,7 +27,6 @@ use crdt::internal::mirror::{
 use crdt::limits::{MAX_BLOCK_BYTES, MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use crdt::{DatabaseId, Dot, Key, ReplicaId, SnapshotHead, SnapshotId, WallTime};
 
-use super::backfill::{self, BackfillFrame};
 use super::spread::{self, SpreadFrame};
 use super::{Frame, WireError, packed};
 use crate::codec::{self, Decoded, Field, Messages as _, OneOf, Standard, invalid, number};
@@ -88,8 +87,6 @@ pub enum CatchUpFrame {
     Chosen(Dot),
     /// A frame by which a node in a large group chooses which blocks its peer sends it.
     Spread(SpreadFrame),
-    /// A frame by which a new read-only subscriber fetches history.
-    Backfill(BackfillFrame),
 }
 
 /// Any frame of a sync stream. [`Frame`] is a released type that cannot grow.
@@ -119,11 +116,11 @@ impl AnyFrame {
         if (kind, width) == (packed::KIND, 1) {
             return packed::read(&mut input).map(Self::Packed);
         }
-        let ranges = [KINDS, spread::KINDS, backfill::KINDS];
+        let ranges = [KINDS, spread::KINDS];
         if kind != CHOSEN_KIND && !ranges.iter().any(|it| it.contains(&kind)) {
             return Frame::decode(body).map(Self::Sync);
         }
-        if body.len() > MAX_BYTES && kind != backfill::BLOCKS_KIND {
+        if body.len() > MAX_BYTES {
             return Err(invalid("the length of a catch-up frame"));
         }
         let database = Standard.read(&mut input)?;
@@ -166,7 +163,6 @@ impl AnyFrame {
             Self::CatchUp(_, CatchUpFrame::Ask(.., request)) => 160 + 64 * items(request),
             Self::CatchUp(_, CatchUpFrame::Piece(.., piece)) => 160 + piece.len(),
             Self::CatchUp(_, CatchUpFrame::Spread(frame)) => 160 + frame.size_hint(),
-            Self::CatchUp(_, CatchUpFrame::Backfill(frame)) => 160 + frame.size_hint(),
             Self::CatchUp(..) => 160,
         }
     }
@@ -196,7 +192,6 @@ impl CatchUpFrame {
             Self::Release(_) => (33, 1),
             Self::Chosen(_) => (CHOSEN_KIND, 2),
             Self::Spread(frame) => frame.shape(),
-            Self::Backfill(frame) => frame.shape(),
         }
     }
 
@@ -205,7 +200,6 @@ impl CatchUpFrame {
             Self::Offer(dot) | Self::Chosen(dot) => _ = out.bytes(&dot.replica.0).uint(dot.seq),
             Self::Decline => {}
             Self::Spread(frame) => frame.write(out),
-            Self::Backfill(frame) => frame.write(out),
             Self::Release(time) => _ = out.uint(time.0),
             Self::Open(number) => _ = out.uint(*number),
             Self::Opened(number, head) => _ = out.uint(*number).bytes(&head.encode()),
@@ -247,9 +241,6 @@ impl CatchUpFrame {
             CHOSEN_KIND => return Ok(Self::Chosen(dot(input)?)),
             _ if spread::KINDS.contains(&kind) => {
                 return SpreadFrame::read(kind, input).map(Self::Spread);
-            }
-            _ if backfill::KINDS.contains(&kind) => {
-                return BackfillFrame::read(kind, input).map(Self::Backfill);
             }
             _ => {}
         }

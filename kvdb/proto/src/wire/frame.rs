@@ -5,7 +5,7 @@
 //!
 //! | Kind | Fields |
 //! | --- | --- |
-//! | 0 hello | version (1), features (bits: 1 reads format version 2, 2 offers standby, 4 wants it, 8 reads the frames of `catch_up`, 16 paces acknowledgements, 32 reads `packed` blocks, 64 reads blocks of version 3, 128 reads the frames of `spread` and needs no gossipsub, 256 reads the frames of `backfill`, 512 takes chosen blocks from their proposal, 1024 takes a rebase in one frame, also beyond the credit), largest frame, credit |
+//! | 0 hello | version (1), features (bits: 1 reads format version 2, 2 offers standby, 4 wants it, 8 reads the frames of `catch_up`, 16 paces acknowledgements, 32 reads `packed` blocks, 64 reads blocks of version 3, 128 reads the frames of `spread` and needs no gossipsub, 256 is retired, with the kinds 41 to 43, 512 takes chosen blocks from their proposal, 1024 takes a rebase in one frame, also beyond the credit), largest frame, credit |
 //! | 1 open, 2 close, 7 dropped | none; `close` is echoed unless two cross |
 //! | 3 have | 0 request or 1 response, VV hash, entry count, heads hash, digest (all ones if the sender omits values) |
 //! | 4 have list | `[writer, seq, floor, …]` (up to 2,048 entries), last-part flag |

@@ -1,6 +1,5 @@
 //! Wire encoding of sync frames and gossip messages. Wire types are separate from the internal types.
 
-pub(crate) mod backfill;
 pub(crate) mod catch_up;
 mod frame;
 mod message;

@@ -37,7 +37,6 @@ fn download(engine: &mut Engine<MemoryStore>, from: &impl View, omit: Omit, env:
             sender: Bytes::new(),
             keys: 0,
             is_fresh: true,
-            expects_backfill: false,
         },
         MirrorStep::Take(vec![Received::Listed(
             Span::ALL,

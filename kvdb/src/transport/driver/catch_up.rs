@@ -53,15 +53,6 @@ impl<B: Backend> Driver<B> {
                     Done::CatchUp(Event::Surveyed(database, ticket, survey.ok()))
                 });
             }
-            Action::ReadHistory(database, session, mut cursor) => {
-                self.tasks.spawn_blocking(move || {
-                    let blocks = backend.read_history(&database, &mut cursor);
-                    if let Err(error) = &blocks {
-                        tracing::warn!(%database, %error, "cannot read the history for a new reader");
-                    }
-                    Done::CatchUp(Event::HistoryRead(session, cursor, blocks.ok()))
-                });
-            }
             Action::Stage(database, step) => {
                 let span = self.span_of(database);
                 self.tasks.spawn(async move {

@@ -185,27 +185,3 @@ fn wait_then_power_off_loses_nothing_on_a_slow_uplink() {
         assert_eq!(desktop.run("count --db notes"), "40");
     }
 }
-
-#[test]
-#[ignore = "needs root for network namespaces"]
-fn wait_covers_the_history_that_a_new_hub_fetches() {
-    let net = Internet::new();
-    let home = net.home();
-    let [mut laptop, mut behind, hub] = [(); 3].map(|()| home.laptop().running("peer"));
-    behind.subscribe(&laptop.run("share notes"));
-    behind.host.node.kill();
-    let value = laptop.host.node.path("value");
-    // The rows have only the last value, so the history is most of the transfer.
-    for number in 0..10 {
-        std::fs::write(&value, crate::support::noise(number, 100_000)).unwrap();
-        laptop.run("put /photo --file value --db notes");
-    }
-    laptop.run("put /last x --db notes");
-    laptop.host.limit("eth0", "1mbit");
-    let ticket = laptop.run("share notes --read-only");
-    hub.run(&format!("subscribe {ticket} --no-wait"));
-    laptop.run("wait --db notes --wait 2m");
-    laptop.host.node.kill();
-    behind.start("peer");
-    behind.receives("/last");
-}

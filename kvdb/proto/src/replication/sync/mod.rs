@@ -615,9 +615,6 @@ impl SyncMachine {
             }
             self.schedule_flush(id);
         }
-        if !progress.floors.is_empty() {
-            self.request_backfill(database);
-        }
         if is_urgent {
             self.release(database);
         }

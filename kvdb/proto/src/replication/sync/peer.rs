@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use crdt::internal::ProposedBlocks;
 
-use super::catch_up::backfill::BackfillPhase;
 use super::chosen::References;
 use super::offers::InterruptedOffers;
 use super::session::Lag;
@@ -29,7 +28,7 @@ pub(super) struct RequestCounts {
     sessions: u32,
 }
 
-/// The bits of [`Hello::features`].
+/// The bits of [`Hello::features`]. 256 must stay clear: releases up to 0.8.0 would ask this node for old blocks, and wait for them.
 const READS_FORMAT_2: u64 = 1;
 const OFFERS_STANDBY: u64 = 2;
 const WANTS_STANDBY: u64 = 4;
@@ -38,7 +37,6 @@ const PACES_ACKS: u64 = 16;
 const READS_PACKED: u64 = 32;
 const READS_LINKS: u64 = 64;
 pub(super) const SPREADS: u64 = 128;
-const BACKFILLS: u64 = 256;
 pub(super) const READS_CHOSEN: u64 = 512;
 pub(super) const TAKES_WHOLE_REBASES: u64 = 1024;
 
@@ -137,11 +135,7 @@ impl SyncMachine {
         } else {
             0
         };
-        let standalone = if self.spreads_blocks() {
-            SPREADS | BACKFILLS
-        } else {
-            0
-        };
+        let standalone = if self.spreads_blocks() { SPREADS } else { 0 };
         // A rebase that a link cannot carry in one frame falls back on the frames of a catch-up.
         let rebases = if rows == 0 { 0 } else { TAKES_WHOLE_REBASES };
         let features =
@@ -507,9 +501,6 @@ impl SyncMachine {
         session.only_acknowledges = self.access.rules.groups.only_acknowledges(&database);
         session.fetches_rows = peer.fetches_rows();
         session.spreads = peer.shares(SPREADS);
-        if peer.shares(BACKFILLS) {
-            session.backfill = BackfillPhase::Unasked;
-        }
         session.sender.unreadable = (!peer.shares(READS_LINKS)).then(VersionVector::default);
         session.sender.sends_whole_rebases = peer.shares(TAKES_WHOLE_REBASES);
         let proposed = peer.shares(READS_CHOSEN).then(ProposedBlocks::default);
@@ -564,7 +555,6 @@ impl SyncMachine {
             self.set_timer(id, self.now + FIRST_QUESTION_WAIT);
         }
         self.catch_up_session_began(with, database);
-        self.request_backfill(database);
         self.release_expired(id);
     }
 
@@ -589,7 +579,6 @@ impl SyncMachine {
                 self.timers.remove(&Wakeup { at: timer, id });
             }
             self.catch_up_session_ended(&session);
-            self.backfill_session_ended(session.peer_replica());
             self.admission.ended(id, session.receiver.withheld_until);
             if let Some(local) = self.locals.get_mut(&database) {
                 local.exposed = local.vv().clone();

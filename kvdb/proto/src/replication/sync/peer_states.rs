@@ -26,14 +26,12 @@ pub struct PeerConnection {
 
 /// A peer's copy, as the current session shows it.
 #[derive(Debug, Clone, Default)]
-#[expect(clippy::struct_excessive_bools, reason = "the facts are independent")]
 pub struct PeerCopy {
     /// The blocks that the peer has acknowledged in this session.
     pub durable: VersionVector,
     /// The blocks that the peer is known to have, durable or not.
     pub merged: VersionVector,
-    /// This node has every block that the last round showed to be missing, apart from those that it does not accept from this peer,
-    /// and is fetching no history from it.
+    /// This node has every block that the last round showed to be missing, apart from those that it does not accept from this peer.
     pub is_synced: bool,
     /// `merged` includes every block that the peer had at this time; `None` before the first complete round.
     pub known_at: Option<Moment>,
@@ -43,8 +41,6 @@ pub struct PeerCopy {
     pub has_refused_rows: bool,
     /// This node has discarded blocks that the peer lacks.
     pub needs_rows: bool,
-    /// The peer is a new reader that is still fetching history from this node.
-    pub is_backfilling: bool,
 }
 
 /// The peers of one database.
@@ -121,10 +117,9 @@ impl SyncMachine {
                     known_at: session.round.completed,
                     silent_since: (session.round.requested_at)
                         .filter(|_| session.round.is_awaited()),
-                    is_synced: session.is_synced() && !session.backfill.is_fetching(),
+                    is_synced: session.is_synced(),
                     has_refused_rows: session.refuses_rows,
                     needs_rows: session.sender.needs_snapshot() && !session.sender.is_withholding(),
-                    is_backfilling: session.backfill.is_serving(),
                 };
                 (session.peer, copy)
             });

@@ -7,7 +7,6 @@ use libp2p_identity::PeerId;
 use super::SessionStatus;
 use super::acks::PendingAck;
 use super::carried::CarriedBlocks;
-use super::catch_up::backfill::BackfillPhase;
 use super::credit::ReceiveWindow;
 use super::round::{PeerVector, Round};
 use super::sender::Sender;
@@ -67,7 +66,6 @@ pub(super) struct Session {
     pub(super) offered: Option<Dot>,
     /// When the peer first offered rows.
     pub(super) offered_at: Option<Moment>,
-    pub(super) backfill: BackfillPhase,
     /// The blocks that the peer has acknowledged as durable.
     pub(super) durable: PeerVector,
     /// The last block of the latest chosen proposal that the peer is known to have on disk.
@@ -107,7 +105,6 @@ impl Session {
             requested_feed: Feed::All,
             offered: None,
             offered_at: None,
-            backfill: BackfillPhase::Over,
             durable: PeerVector::default(),
             chosen: None,
             proposed: None,

@@ -4,7 +4,6 @@
 //! The receiver makes one request at a time, and the sender keeps nothing but the view. If a pass is interrupted, the fetched records stay
 //! staged, and the next pass starts from them, with any sender. [`super::snapshot`] decides when to fetch, and from which peer.
 
-pub(crate) mod backfill;
 mod fetch;
 mod offer;
 pub(crate) mod pass;
@@ -25,7 +24,6 @@ use crate::engine::mirror::{MAX_IN_PLACE_BYTES, MirrorStep, Received, Taken};
 use crate::engine::types::SnapshotOutcome;
 use crate::limits::replication::{MAX_FETCHES_PER_PEER, NEWCOMER_BYTES, STAGED_BYTES};
 use crate::wire::catch_up::{CatchUpFrame, Refusal};
-use backfill::{Backfills, HistoryCursor};
 use fetch::{Fetch, Link, Meter};
 use pass::Pass;
 pub(super) use pieces::Resume;
@@ -54,8 +52,6 @@ pub enum Action {
     Survey(DatabaseId, u64, Goal, Vec<Split>),
     /// Give a step to the engine, and report [`Event::Staged`].
     Stage(DatabaseId, MirrorStep),
-    /// Run [`HistoryCursor::read`] on a database, and report [`Event::HistoryRead`].
-    ReadHistory(DatabaseId, SessionId, HistoryCursor),
 }
 
 /// Decodes a block and checks its signature.
@@ -93,8 +89,6 @@ pub enum Event {
     Surveyed(DatabaseId, u64, Option<MirrorSummaries>),
     /// The result of [`Action::Stage`].
     Staged(DatabaseId, Option<Taken>),
-    /// The result of [`Action::ReadHistory`], with the advanced cursor.
-    HistoryRead(SessionId, HistoryCursor, Option<Vec<bytes::Bytes>>),
 }
 
 /// A copy that is catching up by rows.
@@ -155,7 +149,7 @@ struct Steps {
     running: Option<AttemptStep<Running>>,
 }
 
-/// A step, and the id of the attempt that it belongs to. A backfill's attempt is its session.
+/// A step, and the id of the attempt that it belongs to.
 #[derive(Debug)]
 struct AttemptStep<T> {
     attempt: u64,
@@ -168,7 +162,6 @@ enum Running {
     Take(usize),
     Finish,
     Stop,
-    Backfill,
 }
 
 #[derive(Debug, Default)]
@@ -183,7 +176,6 @@ pub(super) struct CatchUp {
     /// The databases whose last attempt has failed. They decline offers of rows and ask for blocks instead.
     declining: BTreeSet<DatabaseId>,
     cuts: offer::Cuts,
-    backfills: Backfills,
     partial_blocks: pieces::PartialBlocks,
     /// The last number given to an attempt or a request.
     numbers: u64,
@@ -256,7 +248,6 @@ impl CatchUp {
             MirrorStep::Take(all) => Running::Take(weight(all)),
             MirrorStep::Finish(..) => Running::Finish,
             MirrorStep::Stop => Running::Stop,
-            MirrorStep::Backfill(_) => Running::Backfill,
         };
         steps.running = Some(AttemptStep {
             attempt,
@@ -295,9 +286,6 @@ impl SyncMachine {
                 self.drive(database);
             }
             Event::Staged(database, taken) => self.step_done(database, taken),
-            Event::HistoryRead(id, cursor, blocks) => {
-                self.history_read(id, cursor, blocks.unwrap_or_default());
-            }
         }
         std::mem::take(&mut self.out)
     }
@@ -331,7 +319,6 @@ impl SyncMachine {
         let taken = match frame {
             CatchUpFrame::Offer(dot) => return self.rows_offered(id, dot),
             CatchUpFrame::Spread(frame) => return self.spread_frame(id, frame),
-            CatchUpFrame::Backfill(frame) => return self.backfill_frame(id, frame),
             CatchUpFrame::Decline => return self.rows_declined(id),
             CatchUpFrame::Piece(dot, len, offset, piece) => {
                 return self.piece_received(client, dot, len, offset, &piece);
@@ -376,7 +363,6 @@ impl SyncMachine {
                     sender: peer.to_bytes().into(),
                     keys,
                     is_fresh: false,
-                    expects_backfill: false,
                 };
                 Ok((fetch.id, start, 0))
             }),
@@ -439,12 +425,6 @@ impl SyncMachine {
             *is_fresh = mirror.failures >= MAX_STORE_FAILURES;
             mirror.failures %= MAX_STORE_FAILURES;
         }
-        if let MirrorStep::Start {
-            expects_backfill, ..
-        } = &mut step
-        {
-            *expects_backfill = self.expects_backfill(database);
-        }
         if !matches!(&step, MirrorStep::Take(all) if all.is_empty()) {
             self.catch_up.stage(database, attempt, step);
         }
@@ -464,11 +444,6 @@ impl SyncMachine {
         let Some(AttemptStep { attempt, step }) = steps.running.take() else {
             return;
         };
-        if matches!(step, Running::Backfill) {
-            self.catch_up.run_next_step(database);
-            let is_stored = taken.is_some_and(|it| it.is_backfilled);
-            return self.history_stored(database, SessionId(attempt), is_stored);
-        }
         if taken.is_none() {
             // The rest of the response would fail too.
             (steps.waiting).retain(|waiting| {
@@ -674,7 +649,6 @@ impl SyncMachine {
         self.stop_fetch(database);
         self.catch_up.discarded(&database);
         self.catch_up.declining.remove(&database);
-        self.catch_up.backfills.expected.remove(&database);
     }
 
     /// Handles an opened view, or returns it as `Err` if it belongs to a whole snapshot rather than a pass.

@@ -1,4 +1,3 @@
-mod backfill;
 mod model;
 
 use bytes::Bytes;

@@ -537,11 +537,6 @@ impl World {
                 self.engine_ran(n, db);
                 Event::Staged(db, taken)
             }
-            Action::ReadHistory(db, session, mut cursor) => {
-                let view = self.nodes[n].engine.store().view(&db).unwrap();
-                let blocks = cursor.read(&view).ok();
-                Event::HistoryRead(session, cursor, blocks)
-            }
             Action::Send(..) => unreachable!("{action:?} is no job"),
         };
         self.nodes[n].jobs.push(Job::Event(event));

@@ -66,7 +66,7 @@ impl<S: Store> Node<S> {
         call(&mut self.engine, env)
     }
 
-    pub(super) fn turn(&mut self, tasks: Vec<Task>) -> TurnOutcome {
+    fn turn(&mut self, tasks: Vec<Task>) -> TurnOutcome {
         let outcome = self.with_env(|engine, env| Screened::default().turn(engine, tasks, env));
         let sealed = outcome.advanced.iter().flat_map(|it| &it.sealed);
         self.blocks.extend(sealed.cloned());
@@ -145,7 +145,6 @@ impl<S: Store> Node<S> {
             sender: bytes::Bytes::new(),
             keys: 0,
             is_fresh: false,
-            expects_backfill: false,
         });
     }
 
