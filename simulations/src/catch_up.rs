@@ -1,7 +1,7 @@
 //! Performs the actions of catching up by rows.
 
 use crdt::internal::mirror::respond;
-use crdt::{Store as _, View as _};
+use crdt::{DatabaseId, Store as _, View as _};
 use kvdb_proto::engine::internal::{MirrorTask, Task};
 use kvdb_proto::engine::machine::Reply;
 use kvdb_proto::replication::backend::PlainView;
@@ -10,9 +10,10 @@ use kvdb_proto::replication::internal::catch_up::{
 };
 use kvdb_proto::replication::machine::Epoch;
 
+use crate::ids::CopyId;
 use crate::maintenance::Callback;
 use crate::node::Sender;
-use crate::observe::NodeId;
+use crate::observe::{NodeId, Observation};
 use crate::time::Time;
 use crate::world::World;
 
@@ -38,7 +39,7 @@ impl World {
             || (release_draw % 6 == 0 && chunk_bytes < RESPONSE_FRAME_BYTES);
         let shipped = CatchUpOptions::default();
         let scaled = CatchUpOptions {
-            newcomer_bytes: shipped.newcomer_bytes.min(chunk_bytes * 8),
+            new_holder_bytes: shipped.new_holder_bytes.min(chunk_bytes * 8),
             verify: |bytes| crdt::Block::verify(bytes, &mut crdt::testing::FakeVerifier),
         };
         Some(Configuration {
@@ -46,6 +47,24 @@ impl World {
             always_builds_rows: engine_draw % 4 == 0,
             join_rows: self.scenario.history.join_rows,
         })
+    }
+
+    /// Tells the checkers that a node has joined a database, the first time only.
+    pub(crate) fn observe_join(&mut self, node: NodeId, database: DatabaseId) {
+        if self.view().members.contains(&node) || !self.joined.insert(CopyId { node, database }) {
+            return;
+        }
+        let is_current = |id: &NodeId| {
+            self.configuration(*id)
+                .is_some_and(|it| it.catch_up.is_some())
+        };
+        let senders: Vec<NodeId> = (0..self.nodes.len()).filter(is_current).collect();
+        self.observe(&Observation::Joined {
+            node,
+            database,
+            public_key: self.view().public_key(node),
+            senders: &senders,
+        });
     }
 
     pub(crate) fn catch_up_event(&mut self, id: NodeId, event: Event, epoch: Option<Epoch>) {

@@ -156,6 +156,17 @@ pub enum Observation<'a> {
         /// The block's bytes, or those of an announcement, as encoded.
         message: &'a [u8],
     },
+    /// A node other than a fleet member was admitted to a database, or has first offered it to a peer.
+    Joined {
+        /// The node.
+        node: NodeId,
+        /// The database.
+        database: DatabaseId,
+        /// The key that signs the node's blocks.
+        public_key: [u8; 32],
+        /// The nodes of the current release.
+        senders: &'a [NodeId],
+    },
     /// Blocks went out to a peer.
     Sent {
         /// The node.

@@ -300,6 +300,7 @@ impl World {
                     blocks,
                 });
             }
+            AnyFrame::Sync(Frame::Open(database)) => self.observe_join(id, *database),
             AnyFrame::Sync(Frame::Error {
                 code: ErrorCode::Protocol,
                 text,

@@ -224,6 +224,8 @@ pub struct World {
     pub(crate) purges: Purges,
     pub(crate) finished_purges: FinishedPurges,
     pub(crate) groups: crate::groups::Groups,
+    /// The copies whose joining the checkers have seen.
+    pub(crate) joined: BTreeSet<crate::ids::CopyId>,
 }
 
 impl std::fmt::Debug for World {
@@ -284,6 +286,7 @@ impl World {
             clients: Vec::new(),
             watchers: Vec::new(),
             crowd: 0,
+            joined: BTreeSet::new(),
             databases,
             scenario: scenario.clone(),
             random: random.split(),

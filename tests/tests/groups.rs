@@ -1,6 +1,7 @@
 //! Standalone peers that share databases by tickets, on real processes and in the library.
 
 mod apart;
+mod first_copy;
 mod full_disk;
 mod last_copy;
 mod removals;
@@ -637,22 +638,6 @@ fn wait_fails_while_only_a_reader_has_values_that_it_cannot_relay() {
     wait_seen(&c, &a, |it| it["link"] == "connected");
     ok(&c, "wait --wait 1m");
     assert_eq!(keys(&c), "new");
-}
-
-#[test]
-fn new_reader_gets_no_long_history_from_a_writer_or_a_reader_while_a_subscriber_is_absent() {
-    let [a, b, mut c, reader] = peers(["a", "b", "c", "reader"]);
-    form(&[&a, &c]);
-    subscribe(&reader, &ok(&a, "share notes --read-only"));
-    c.stop();
-    for _ in 0..30 {
-        ok(&a, &format!("put /k {}", "x".repeat(40_000)));
-    }
-    wait_synced(&[&a, &reader]);
-    subscribe(&b, &ok(&a, "share notes --read-only"));
-    assert_eq!(keys(&b), "k");
-    assert_eq!(b.json(NOTES).unwrap()["history_bytes"], 0);
-    wait_advice(&b, "writers_must_meet", "c (…");
 }
 
 #[test]

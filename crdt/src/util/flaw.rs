@@ -23,6 +23,7 @@ mutations! {
     VisitsForgotten "expiry-visits-forgotten" "A subscriber deletes expired values only while all others are connected."
     RosterChangeIgnored "expiry-roster-change-ignored" "The count of synced subscribers goes on after one of them has left."
     UpdateUnawaited "expiry-update-unawaited" "A subscriber deletes an expired update before its author has merged a concurrent renewal."
+    FirstCopyIsBlocks "first-copy-is-blocks" "A newcomer gets the history instead of rows."
     HubForgetsUnmet "group-hub-forgets-unmet" "A reader discards history that a subscriber which it has never met may need."
     MoversUnawaited "expiry-movers-unawaited" "A new group deletes expired values before the nodes of the old one have moved."
     MoveMergesUnasked "group-move-merges-unasked" "A node that moves to a new group merges its extra blocks without being told to."

@@ -78,6 +78,11 @@ async fn every_mode_serves_a_partitioned_database() {
     let replica = Kvdb::temporary().join(&token).open().await.unwrap();
     let db = replica.database("p").await.unwrap();
     db.synced().await.unwrap();
+    // After its first copy, a partition has no position for a cursor until it gets a block.
+    for n in 0..10 {
+        db.put(&format!("/u/{n}"), "v").await.unwrap();
+    }
+    db.delete_prefix("/u").await.unwrap();
     check(&replica).await;
     db.put("/last", "v").await.unwrap();
     db.synced().await.unwrap();

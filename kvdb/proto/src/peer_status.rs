@@ -1,6 +1,6 @@
 //! What replication reports about its peers, and what a node stores of it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crdt::{DatabaseId, VersionVector};
@@ -9,6 +9,18 @@ use multiaddr::Multiaddr;
 
 /// The known peers' durable version vectors, per database.
 pub type Holders = BTreeMap<DatabaseId, BTreeMap<PeerId, VersionVector>>;
+
+/// For each database, the peers that had joined before its first block, and have not acknowledged that block yet.
+pub type EarlyPeers = BTreeMap<DatabaseId, BTreeSet<PeerId>>;
+
+/// What a node keeps across restarts about its peers' copies.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PeerProgress {
+    /// The blocks that each peer has.
+    pub holders: Holders,
+    /// The peers that may get the whole history.
+    pub early: EarlyPeers,
+}
 
 /// One connected peer.
 #[derive(Debug, Clone, PartialEq, Eq)]

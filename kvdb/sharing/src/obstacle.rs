@@ -1,12 +1,12 @@
 //! Explains what keeps a subscription from syncing, and names the remedy.
 
-use crdt::DatabaseName;
+use crdt::{DatabaseName, VersionVector};
 use kvdb_proto::PeerId;
 use kvdb_proto::health::Reason;
 
 use super::declaration::block_rules;
 use super::moving::way_out;
-use super::{Group, LocalCopy, Right, SubscriptionState, SubscriptionView};
+use super::{Group, LocalCopy, Right, SubscriptionState, SubscriptionView, missing};
 
 /// A problem of a subscription that lasts until a user acts.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -164,7 +164,43 @@ impl ActiveSubscription<'_> {
         }
     }
 
-    /// Detects that a reader has discarded blocks that another node needs. That node refuses a snapshot from a reader.
+    /// The advice for a node that lacks these blocks, and can get them only from a writer. It names the writers that are known to have most
+    /// of them.
+    fn meeting(&self, receiver: &PeerId, lacked: &VersionVector) -> String {
+        let lacks = |writer: &PeerId| {
+            let mut held = self
+                .view
+                .last_acknowledged(writer)
+                .cloned()
+                .unwrap_or_default();
+            let own = lacked
+                .iter()
+                .filter(|(id, _)| self.copy.authors.get(id) == Some(writer));
+            own.for_each(|(id, seq)| held.raise(id, seq));
+            missing(lacked, &held)
+        };
+        let mut writers = self.group.other_writers();
+        writers.remove(receiver);
+        let fewest = writers.iter().map(lacks).min();
+        writers.retain(|it| Some(lacks(it)) == fewest);
+        let labels: Vec<_> = writers.iter().map(|it| self.label(it)).collect();
+        let source = if labels.is_empty() {
+            "a writer that has them".to_owned()
+        } else {
+            labels.join(" or ")
+        };
+        let remedy = if self.group.roster().writers().contains(receiver) {
+            "two writers must meet once"
+        } else {
+            "a writer must send them"
+        };
+        format!(
+            "{remedy}, so run {source} while {} is on",
+            self.label(receiver)
+        )
+    }
+
+    /// Detects that a reader cannot send blocks that another node needs. That node refuses a snapshot from a reader.
     fn refused_rows(&self) -> Option<Obstacle> {
         let view = self.view;
         let me = self.group.me;
@@ -192,11 +228,14 @@ impl ActiveSubscription<'_> {
                 (*reader, me)
             }
         };
-        let remedy = if rules.writers.contains(&receiver) {
-            "two writers must meet"
-        } else {
-            "a writer must send them"
+        let blocks = |peer| {
+            view.peers
+                .sessions
+                .get(peer)
+                .map_or(&self.copy.merged, |it| &it.merged)
         };
+        let remedy = self.meeting(&receiver, &blocks(&reader).beyond(blocks(&receiver)));
+        let is_newcomer = blocks(&receiver).is_empty();
         // A node with refused blocks can undo them only by giving up the values that no writer has.
         let has_refused = match view.peers.sessions.get(&reader) {
             Some(it) => self.copy.counted(&it.merged, &rules) != it.merged,
@@ -210,9 +249,17 @@ impl ActiveSubscription<'_> {
         let name = self.name;
         let reader = self.label(&reader);
         let receiver = self.label(&receiver);
+        let problem = if is_newcomer {
+            format!(
+                "{receiver} waits for the first values of {name}, which {reader} cannot send, because it is read-only"
+            )
+        } else {
+            format!(
+                "{receiver} lacks values of {name} that {reader} cannot forward, because it is read-only and lacks their history"
+            )
+        };
         let message = format!(
-            "{receiver} lacks values of {name} that {reader} cannot forward, because it is read-only and no longer has their history; \
-             {remedy}, so start a writer that has them. If none has, as after a restore, let {reader} subscribe with a write ticket{option}. \
+            "{problem}; {remedy}. If no writer has them, as after a restore, let {reader} subscribe with a write ticket{option}. \
              Do that before you remove their author, because a removal undoes the writes that no writer has. If no node can issue that \
              ticket, run `kvdb share {name} --new-group` on {reader}"
         );
@@ -239,11 +286,15 @@ impl ActiveSubscription<'_> {
                     }
                 }
         })?;
+        let lacked = match peers.remembered.get(&writer) {
+            Some(theirs) => discarded.beyond(theirs),
+            None => discarded,
+        };
         let message = format!(
-            "{} is absent, and may lack values of {name} that this node cannot forward, because it is read-only and no longer has their \
-             history; two writers must meet, so start it while another writer runs. If it is gone for good, run \
-             `kvdb subscribers {name} --remove {writer}` on {}",
+            "{} is absent, and may lack values of {name} that this node cannot forward, because it is read-only and lacks their history; \
+             {}. If it is gone for good, run `kvdb subscribers {name} --remove {writer}` on {}",
             self.label(&writer),
+            self.meeting(&writer, &lacked),
             self.governor()
         );
         Some(Obstacle::warning(Reason::WritersMustMeet, message))

@@ -260,7 +260,12 @@ impl Node {
         let Some(net) = self.inner().net() else {
             return BTreeSet::new();
         };
-        let known = net.all_holders().await.unwrap_or_default().into_values();
+        let known = net
+            .peer_progress()
+            .await
+            .unwrap_or_default()
+            .holders
+            .into_values();
         known.flat_map(BTreeMap::into_keys).collect()
     }
 }

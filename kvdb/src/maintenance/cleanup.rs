@@ -218,9 +218,13 @@ impl Cleanup {
                 .await
                 .ok()?;
             let mut survey = Survey::default();
-            survey
-                .absent
-                .extend(known.remove(&database).unwrap_or_default().into_keys());
+            survey.absent.extend(
+                known
+                    .holders
+                    .remove(&database)
+                    .unwrap_or_default()
+                    .into_keys(),
+            );
             return Some((now, survey));
         };
         let horizon = super::clocks::earliest(net, database, now).await?;

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use kvdb_proto::format::peer_progress::{decode, encode};
 use kvdb_proto::limits::{KNOWN_INTERVAL, MAX_KNOWN_BYTES, REMEMBER_INTERVAL};
-use kvdb_proto::replication::sync::Holders;
+use kvdb_proto::replication::sync::PeerProgress;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::clock;
@@ -17,25 +17,27 @@ use crate::transport::NetHandle;
 const FILE: &str = "holders";
 
 /// Loads the peer progress that an earlier run has saved.
-pub(crate) fn load(data_dir: &Path) -> Holders {
+pub(crate) fn load(data_dir: &Path) -> PeerProgress {
     let path = data_dir.join(FILE);
     let mut bytes = Vec::new();
     let most = MAX_KNOWN_BYTES as u64 + 1_024;
     match std::fs::File::open(&path).and_then(|file| file.take(most).read_to_end(&mut bytes)) {
         Ok(_) => {}
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Holders::new(),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+            return PeerProgress::default();
+        }
         Err(error) => {
             tracing::warn!(path = %path.display(), %error, "cannot read the peer progress file");
         }
     }
     decode(&String::from_utf8_lossy(&bytes)).unwrap_or_else(|| {
         tracing::warn!(path = %path.display(), "ignoring corrupt peer progress file; it will be rebuilt");
-        Holders::new()
+        PeerProgress::default()
     })
 }
 
-async fn save(data_dir: &Path, holders: &Holders) {
-    let (text, left_out) = encode(holders);
+async fn save(data_dir: &Path, progress: &PeerProgress) {
+    let (text, left_out) = encode(progress);
     if left_out > 0 {
         tracing::warn!(
             left_out,
@@ -54,8 +56,8 @@ async fn save(data_dir: &Path, holders: &Holders) {
 
 /// Saves the current progress. Call this before the network stops.
 pub(crate) async fn save_last(net: &NetHandle, data_dir: &Path) {
-    if let Some(holders) = net.all_holders().await {
-        save(data_dir, &holders).await;
+    if let Some(progress) = net.peer_progress().await {
+        save(data_dir, &progress).await;
     }
 }
 
@@ -64,7 +66,7 @@ pub(crate) async fn save_last(net: &NetHandle, data_dir: &Path) {
 pub(crate) async fn run(
     net: NetHandle,
     data_dir: PathBuf,
-    mut written: Holders,
+    mut written: PeerProgress,
     mut new_peers: mpsc::Receiver<oneshot::Sender<()>>,
 ) {
     let mut met = 0;
@@ -82,22 +84,23 @@ pub(crate) async fn run(
         }
         met = net.met();
         looked_at = clock::now();
-        let Some(holders) = net.all_holders().await else {
+        let Some(progress) = net.peer_progress().await else {
             return;
         };
         let is_known = |(database, peers): (_, &std::collections::BTreeMap<_, _>)| {
             peers.keys().all(|peer| {
                 written
+                    .holders
                     .get(database)
                     .is_some_and(|it| it.contains_key(peer))
             })
         };
         // A peer that restarts its sessions must not cause a disk sync each time.
-        if !sessions.is_empty() && holders.iter().all(is_known) {
+        if !sessions.is_empty() && progress.holders.iter().all(is_known) {
             met = 0;
-        } else if holders != written {
-            save(&data_dir, &holders).await;
-            written = holders;
+        } else if progress != written {
+            save(&data_dir, &progress).await;
+            written = progress;
         }
     }
 }

@@ -15,7 +15,7 @@ use kvdb_proto::replication::internal::MergedProposal;
 use kvdb_proto::replication::limits::LISTEN_WAIT;
 use kvdb_proto::replication::machine::{Epoch, NetMachine};
 use kvdb_proto::replication::status::PeerStatus;
-use kvdb_proto::replication::sync::{Comparison, Holders, RepairFailure};
+use kvdb_proto::replication::sync::{Comparison, PeerProgress, RepairFailure};
 use libp2p::{Multiaddr, PeerId};
 use parking_lot::Mutex;
 use thiserror::Error;
@@ -435,13 +435,13 @@ impl NetHandle {
     }
 
     /// Peer progress for all databases, for persistence; `None` once the network has stopped.
-    pub(crate) async fn all_holders(&self) -> Option<Holders> {
-        self.call(|machine| machine.all_holders()).await
+    pub(crate) async fn peer_progress(&self) -> Option<PeerProgress> {
+        self.call(|machine| machine.peer_progress()).await
     }
 
     /// Loads the peer progress saved by an earlier run.
-    pub(crate) async fn recall(&self, holders: Holders) {
-        self.call(|machine| machine.recall(holders)).await;
+    pub(crate) async fn recall(&self, progress: PeerProgress) {
+        self.call(|machine| machine.recall(progress)).await;
     }
 
     /// Forgets the progress of one or all disconnected peers of a database. Returns whether any was

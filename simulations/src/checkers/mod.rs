@@ -17,6 +17,7 @@ mod dials;
 mod effects;
 mod equality;
 mod expected;
+mod first_copy;
 pub(crate) mod fleet;
 mod heads;
 mod history;
@@ -202,6 +203,7 @@ impl Checkers {
             Box::new(stamps::Stamps::default()),
             Box::new(rows::Rows),
             Box::new(deleted::Deleted),
+            Box::new(first_copy::FirstCopy::default()),
             Box::new(metadata::Metadata),
             Box::new(confirmed::Confirmed::default()),
             Box::new(acks::Acks::default()),

@@ -1,5 +1,6 @@
 //! What a lost or restored disk does to a subscription.
 
+use kvdb_proto::replication::sync::PeerProgress;
 use kvdb_sharing::Group;
 
 use crate::observe::{End, NodeId};
@@ -33,7 +34,7 @@ impl World {
         match how {
             End::Disk => subscriber.lacks_disk |= node.databases.remove(&database),
             End::Restored => {
-                subscriber.holders.clear();
+                subscriber.holders = PeerProgress::default();
                 let older = subscriber
                     .backups
                     .partition_point(|it| it.batches <= batches);

@@ -24,7 +24,7 @@ use kvdb_proto::internal::admission::InvitationId;
 use kvdb_proto::internal::{GroupRules, Subscribers};
 use kvdb_proto::replication::access::{Allow, Policy};
 use kvdb_proto::replication::machine::Output;
-use kvdb_proto::replication::sync::Holders;
+use kvdb_proto::replication::sync::PeerProgress;
 use kvdb_sharing::{
     Departure, Group, GroupProtocol, Host, LocalCopy, Presence, Request, Response,
     SubscriptionState, SubscriptionView,
@@ -48,7 +48,7 @@ struct Subscriber {
     group: Option<Group>,
     is_paused: bool,
     /// The peer progress file.
-    holders: Holders,
+    holders: PeerProgress,
     /// It is no writer, but writes, and syncs with every node as if all were writers.
     is_rogue: bool,
     departure: Option<Departure>,
@@ -277,6 +277,14 @@ impl World {
         if node.is_moving {
             rules.freeze(database);
         }
+        let subscribers = rules
+            .subscribers(&database)
+            .filter_map(|it| self.node_of(it));
+        // No other node lists a founder until it has admitted one.
+        let own = rules.is_shared(&database).then_some(id);
+        for subscriber in subscribers.chain(own).collect::<Vec<_>>() {
+            self.observe_join(subscriber, database);
+        }
         let mut policy = Policy {
             allow: Allow::new(None, !has_tickets),
             guests: true,
@@ -305,7 +313,7 @@ impl World {
         if self.random.below(10) == 0
             && let Some(process) = self.process(id)
         {
-            self.groups.node(id).holders = process.machine.all_holders();
+            self.groups.node(id).holders = process.machine.peer_progress();
         }
     }
 

@@ -256,6 +256,9 @@ fn describe(at: Time, seen: &Observation<'_>) -> Record {
             "publish",
             format!("publishes {} bytes", message.len()),
         ),
+        Observation::Joined { node, .. } => {
+            record(Some(*node), None, "join", "joins the database".to_owned())
+        }
         Observation::Sent {
             node, to, blocks, ..
         } => {

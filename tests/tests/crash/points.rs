@@ -204,8 +204,8 @@ struct Run {
 }
 
 impl Run {
-    /// Crashes the node's first start, and then gives both nodes a block in common. Otherwise one could catch up by rows, as a
-    /// newcomer, and lack the blocks to fold.
+    /// Crashes the node's first start, and then lets the nodes meet before their first block. Otherwise one would get its first copy as
+    /// rows, and lack the blocks to fold.
     async fn meet(&mut self) {
         let count = self.random.random_range(1..50);
         self.disk
@@ -215,7 +215,15 @@ impl Run {
             self.node.exit_status().is_some() || self.node.get("/healthz").is_some()
         });
         self.node.kill();
+        self.disk.heal();
+        self.node.spawn_with(&[self.peer.port]);
+        harness::embedded::eventually("the nodes to meet", async || {
+            !self.peer.db.known_peers().await.is_empty()
+        })
+        .await;
         self.peer.db.put(&key("/peer/0"), "first").await.unwrap();
+        harness::wait_ok("the first block", || self.node.read("/peer/0"));
+        self.node.kill();
         self.heal();
     }
 

@@ -5,26 +5,59 @@ use std::time::Duration;
 use super::*;
 
 #[test]
-fn new_reader_carries_writes_to_a_writer_that_is_behind() {
+fn new_reader_carries_later_writes_even_if_it_was_off_at_the_first() {
+    for is_empty in [false, true] {
+        let [mut a, mut b, mut hub] = peers(["a", "b", "hub"]);
+        form(&[&a, &b]);
+        if !is_empty {
+            ok(&a, "put /1 x --require 2 --deadline 1m");
+        }
+        b.stop();
+        subscribe(&hub, &ok(&a, "share notes --read-only"));
+        hub.stop();
+        for key in 1..=3 {
+            ok(&a, &format!("put /{key} {}", "x".repeat(40_000)));
+        }
+        a.stop();
+        start(&mut a);
+        start(&mut hub);
+        wait_synced(&[&a, &hub]);
+        a.stop();
+        hub.stop();
+        start(&mut hub);
+        start(&mut b);
+        wait_keys(&[&b], "1 2 3");
+        ok(&hub, "verify");
+    }
+}
+
+#[test]
+fn status_names_both_writers_if_one_lacks_a_write_from_before_the_reader() {
     let [mut a, mut b, mut hub] = peers(["a", "b", "hub"]);
     form(&[&a, &b]);
-    ok(&a, "put /0 x --require 2 --deadline 1m");
-    wait_for("the compaction", || {
-        ok(&a, "compact --min-age-seconds 0").contains("history_bytes=0")
-    });
+    ok(&a, "put /1 x --require 2 --deadline 1m");
     b.stop();
-    for key in 1..=3 {
-        ok(&a, &format!("put /{key} {}", "x".repeat(40_000)));
-    }
+    ok(&a, "put /2 x");
     subscribe(&hub, &ok(&a, "share notes --read-only"));
-    ok(&a, "put /later x");
-    wait_synced(&[&a, &hub]);
     a.stop();
-    hub.stop();
-    start(&mut hub);
+    let assert_names = |node: &Node, behind: &str| {
+        wait_advice(
+            node,
+            "writers_must_meet",
+            "two writers must meet once, so run a (…",
+        );
+        wait_advice(node, "writers_must_meet", &format!(") while {behind}"));
+    };
     start(&mut b);
-    wait_keys(&[&b], "0 1 2 3 later");
-    ok(&hub, "verify");
+    assert_names(&b, "this node");
+    assert_names(&hub, "b (…");
+    b.stop();
+    wait_advice(&hub, "writers_must_meet", "is absent");
+    assert_names(&hub, "b (…");
+    hub.stop();
+    start(&mut a);
+    start(&mut b);
+    wait_keys(&[&b], "1 2");
 }
 
 #[test]

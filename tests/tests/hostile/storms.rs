@@ -8,8 +8,7 @@ use futures::{AsyncWriteExt as _, FutureExt as _};
 use harness::embedded::{eventually, in_time};
 use harness::{TIMEOUT, wait_equal};
 use kvdb::net::limits::{MAX_CONNECTIONS, MAX_CONNECTIONS_PER_PEER};
-use kvdb::net::wire::Frame;
-use kvdb_proto::replication::internal::catch_up::CatchUpFrame;
+use kvdb::net::wire::{Frame, HaveEntry};
 use libp2p::core::muxing::{StreamMuxer, StreamMuxerEvent};
 use libp2p::core::upgrade::{InboundConnectionUpgrade, OutboundConnectionUpgrade, UpgradeInfo};
 use libp2p::core::{Endpoint, transport::PortUse, upgrade};
@@ -95,8 +94,14 @@ async fn stalled_peer_uses_bounded_memory() {
         let stopped = Instant::now();
         // A second peer keeps requesting all blocks and never returns credit.
         let mut greedy = SyncPeer::open(&arena.target).await;
-        // Otherwise the victim would offer rows, and withhold its blocks.
-        greedy.send_catch_up(CatchUpFrame::Decline).await;
+        // Without the first blocks, it would be a newcomer and get none.
+        greedy.wait_until(|it| it.durable.len() == 2).await;
+        let first = |(replica, _)| HaveEntry {
+            replica,
+            seq: 1,
+            floor: 0,
+        };
+        let entries: Vec<_> = greedy.received(|it| it.durable.iter().map(first).collect());
         for n in 0..200 {
             // Resumes before the honest node's clients time out.
             if stopped.elapsed() > Duration::from_secs(30) {
@@ -105,7 +110,7 @@ async fn stalled_peer_uses_bounded_memory() {
             greedy
                 .send(&Frame::HaveList {
                     database: arena.target.database,
-                    entries: Vec::new(),
+                    entries: entries.clone(),
                     last: true,
                 })
                 .await;

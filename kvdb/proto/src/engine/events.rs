@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crdt::{DatabaseId, Meta, ReplicaId, Store, View as _};
+use crdt::{DatabaseId, Dot, Meta, ReplicaId, Store, View as _};
 
 use super::internal::Unsynced;
 use super::machine::{Engine, Entries, TurnOutcome, whole_vv};
@@ -41,6 +41,7 @@ impl EventBuffer {
             None
         });
         coalesced.merge(Progress {
+            first_block: first_block(engine, &database),
             staged,
             ..whole_progress(engine, &database)
         });
@@ -163,6 +164,18 @@ fn whole_progress<S: Store>(engine: &Engine<S>, database: &DatabaseId) -> Progre
     }
 }
 
+/// The block with which a copy began, unless the copy began with rows or has discarded history. After a read error, replication assumes
+/// the worst.
+fn first_block<S: Store>(engine: &Engine<S>, database: &DatabaseId) -> Option<Dot> {
+    let meta = engine.replica(database)?.meta();
+    if meta.revision == 0 || meta.log_floor > 0 {
+        return None;
+    }
+    let view = engine.store().view(database).ok()?;
+    let entry = view.log(1).next()?.ok()?;
+    entry.names_block().then_some(entry.dot)
+}
+
 fn heads_hash<S: Store>(engine: &Engine<S>, database: &DatabaseId) -> [u8; 32] {
     engine
         .replica(database)
@@ -194,6 +207,7 @@ impl Coalesced {
             self.progress.digest = progress.digest;
             self.progress.heads_hash = progress.heads_hash;
         }
+        self.progress.first_block = self.progress.first_block.or(progress.first_block);
         if progress.staged.is_some() {
             self.progress.staged = progress.staged;
         }

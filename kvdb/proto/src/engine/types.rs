@@ -159,6 +159,8 @@ pub struct Progress {
     pub durable: Vec<(ReplicaId, u64)>,
     /// The latest values of the history floors that advanced.
     pub floors: Vec<(ReplicaId, u64)>,
+    /// The copy's first block, if the history still has it; reported only on opening.
+    pub first_block: Option<Dot>,
     /// Staged snapshot progress, reported only on opening.
     pub staged: Option<Staged>,
     /// New local blocks for gossip, up to the size limit.

@@ -147,7 +147,7 @@ reasons! {
     Offline = "offline", Warning, after 3 s;
     /// A database is paused on this node.
     Paused = "paused", Warning, after 0 s;
-    /// A node lacks values that a read-only subscriber cannot forward, because that subscriber no longer has their history.
+    /// A node lacks values that a read-only subscriber cannot forward, because that subscriber lacks their history.
     WritersMustMeet = "writers_must_meet", Warning, after 3 s;
     /// A subscriber cannot yet undo writes that its group has refused.
     RefusedWrites = "refused_writes", Warning, after 3 s;

@@ -279,8 +279,8 @@ pub(crate) const MAX_REPLICA_DELIVERIES: usize = 2;
 
 /// The databases that a node fetches from one sender at a time.
 pub(crate) const MAX_FETCHES_PER_PEER: usize = 4;
-/// The longest history that is sent as blocks to a peer with an empty copy.
-pub(crate) const NEWCOMER_BYTES: usize = 64 << 10;
+/// The longest history that is sent as blocks to a member with an empty copy.
+pub(crate) const NEW_HOLDER_BYTES: usize = 64 << 10;
 /// Maximum key ranges or values in one catch-up request.
 pub(crate) const MAX_ASKED_ITEMS: usize = 1_024;
 /// Maximum bytes of positions or keys in one catch-up request, not counting its last item.

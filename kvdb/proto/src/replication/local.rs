@@ -13,6 +13,8 @@ pub struct Local {
     vv: VersionVector,
     durable: VersionVector,
     floors: VersionVector,
+    /// The blocks with which the copy began; empty if those are among the floors.
+    first_blocks: VersionVector,
     /// The version vector when the database was opened or its last session ended. Without a session, no peer can have received more.
     pub(crate) exposed: VersionVector,
     revision: u64,
@@ -26,6 +28,10 @@ impl Local {
     pub fn opened(progress: &Progress) -> Self {
         let mut local = Self::default();
         local.advance(progress);
+        if progress.first_block.is_some() || !local.floors.is_empty() {
+            let first = progress.first_block.into_iter();
+            local.first_blocks = first.map(|dot| (dot.replica, dot.seq)).collect();
+        }
         if local.durable == local.vv {
             // Equal vectors can share their memory.
             local.durable = local.vv.clone();
@@ -36,6 +42,7 @@ impl Local {
 
     /// Applies an engine event's progress.
     pub fn advance(&mut self, progress: &Progress) {
+        let was_empty = self.vv.is_empty();
         for (replica, seq) in &progress.vv {
             self.vv.raise(*replica, *seq);
         }
@@ -44,6 +51,14 @@ impl Local {
         }
         for (replica, seq) in &progress.floors {
             self.floors.raise(*replica, *seq);
+        }
+        if was_empty {
+            // An event does not say which of its writers came first.
+            let logged = self
+                .vv
+                .iter()
+                .filter(|(writer, _)| self.floors.get(writer) == 0);
+            self.first_blocks = logged.map(|(writer, _)| (writer, 1)).collect();
         }
         // A durability-only event has no revision or digest.
         if progress.revision >= self.revision {
@@ -81,6 +96,25 @@ impl Local {
     #[must_use]
     pub fn floors(&self) -> &VersionVector {
         &self.floors
+    }
+
+    /// The start of the history: the copy's first block, or else the blocks that it has discarded or got as rows.
+    pub(crate) fn start(&self) -> &VersionVector {
+        if self.first_blocks.is_empty() {
+            &self.floors
+        } else {
+            &self.first_blocks
+        }
+    }
+
+    /// Whether another copy has the start of the history. If that is among the floors, a part of them is enough.
+    pub(crate) fn shares_start(&self, theirs: &VersionVector) -> bool {
+        theirs.dominates(self.start())
+            || (self.first_blocks.is_empty()
+                && self
+                    .floors
+                    .iter()
+                    .any(|(writer, _)| theirs.get(&writer) > 0))
     }
 
     /// A point-in-time summary of the replica.

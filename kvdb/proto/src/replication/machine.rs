@@ -28,7 +28,8 @@ use super::ranges::{RangeRead, RangeTask};
 use super::status::PeerStatus;
 use super::sync::catch_up::CatchUpOptions;
 use super::sync::{
-    self, Holders, OpenedView, RangeReader, ReadChunk, ReadFrom, SessionId, SyncMachine,
+    self, Holders, OpenedView, PeerProgress, RangeReader, ReadChunk, ReadFrom, SessionId,
+    SyncMachine,
 };
 use super::{Moment, PeerReplica, Wakeup};
 use crate::ConnectionId;
@@ -335,7 +336,7 @@ pub(super) struct Linked {
 /// The driver encodes the frame of each [`Output::Send`] as `outgoing` chooses, and tags a stream's events with the epoch of its
 /// [`Output::Link`]. When a caller begins to wait for the write barrier, the driver calls `hurry`, and it reads [`Self::durable`] again
 /// after each input for which [`Input::tells_durable`] names the database. Before it stops, it calls `exchange_reports`, and then saves
-/// [`Self::all_holders`].
+/// [`Self::peer_progress`].
 ///
 /// The methods without links are internal to kvdb, whose drivers create the machine with `current`. A machine from [`Self::new`] needs none
 /// of them.
@@ -686,9 +687,15 @@ impl<R> NetMachine<R> {
         self.sync.all_holders()
     }
 
+    /// See [`SyncMachine::peer_progress`].
+    #[must_use]
+    pub fn peer_progress(&self) -> PeerProgress {
+        self.sync.peer_progress()
+    }
+
     /// See [`SyncMachine::recall`].
-    pub fn recall(&mut self, holders: Holders) {
-        self.sync.recall(holders);
+    pub fn recall(&mut self, progress: PeerProgress) {
+        self.sync.recall(progress);
     }
 
     /// See [`SyncMachine::forget_holder`].

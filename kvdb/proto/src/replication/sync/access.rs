@@ -64,6 +64,9 @@ impl SyncMachine {
         // A subscriber that returns has lost its copy, so its old progress must not count.
         for (database, subscribers) in &self.access.rules.groups.shared {
             self.offline.retain(database, &subscribers.peers);
+            if let Some(early) = self.early.get_mut(database) {
+                early.retain(|peer| subscribers.peers.contains(peer));
+            }
         }
         // Blocks that a read-only subscriber has skipped, or whose receiver has dropped them, may be acceptable now, so sync again.
         let policy = Arc::clone(&self.access);

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use super::edge::wants_all;
-use super::round::Request;
+use super::first_copy::FirstCopy;
+use super::round::{IncomingList, Request};
 use super::session::{Duty, Lag, Session};
 use super::{
     BothSides, DatabaseId, Frame, Local, Locals, Misbehaviour, Moment, PeerId, Progress, Report,
@@ -193,6 +194,7 @@ impl SyncMachine {
         session.sender.catching_up = false;
         session.round.due = None;
         session.reported.clone_from(local.vv());
+        session.sender.first_copy = FirstCopy::Present;
         session.sender.restart(local.vv().clone(), local, self.now);
         if session.is_selective() {
             session.ack.requested(local.vv().iter(), local);
@@ -241,8 +243,8 @@ impl SyncMachine {
         let peer = session.peer;
         let database = session.database;
         let mut floors = local.floors().clone();
-        if let Some(unreadable) = &session.sender.unreadable {
-            floors.merge(unreadable);
+        for withheld in session.sender.withheld() {
+            floors.merge(withheld);
         }
         let entry = |(replica, seq)| HaveEntry {
             replica,
@@ -278,11 +280,27 @@ impl SyncMachine {
         {
             return self.misbehaved(peer, Misbehaviour::Order);
         }
-        if !last {
-            return;
+        if last {
+            let theirs = std::mem::take(&mut session.round.incoming);
+            self.listed(id, theirs);
         }
-        let theirs = std::mem::take(&mut session.round.incoming);
+    }
+
+    /// Handles the peer's complete version vector.
+    fn listed(&mut self, id: SessionId, theirs: IncomingList) {
+        let is_new_newcomer = self.review_first_copy(id, &theirs.vector.entries);
+        let Some((session, local)) = with_local(self.sessions.get_mut(&id), &self.locals) else {
+            return;
+        };
+        let peer = session.peer;
+        // An earlier list of this round has not shown the newcomer that it needs rows.
+        session.round.list_sent &= !is_new_newcomer;
         let before = session.status();
+        // A first copy is no sign of trouble.
+        let is_newcomer = session.sender.first_copy.awaited().is_some();
+        let shares_blocks =
+            || (theirs.vector.entries.iter()).any(|(writer, _)| local.vv().get(&writer) > 0);
+        let has_copy = theirs.below_floor && shares_blocks();
         let listed = &theirs.vector.entries;
         let is_wanted = wants_all(&self.access, &peer, &session.database, local.vv(), listed);
         (session.lag, session.below_floor) = if is_wanted {
@@ -314,10 +332,10 @@ impl SyncMachine {
                 .then(|| self.now + session.round.backoff.delay());
         }
         let database = session.database;
-        if session.sender.needs_snapshot() && !before.needs_snapshot {
+        if session.sender.needs_snapshot() && !before.needs_snapshot && !is_newcomer {
             self.report(Report::NeedsSnapshot(peer, database));
         }
-        if below_floor && !before.below_floor {
+        if below_floor && !before.below_floor && has_copy {
             self.report(Report::BelowFloor(peer, database));
         }
         if let Some(at) = repeat_at {

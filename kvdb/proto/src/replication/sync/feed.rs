@@ -214,6 +214,9 @@ impl SyncMachine {
         if must_respond {
             self.flush_ack(id);
         }
+        if !durable.is_empty() {
+            self.first_copy_acknowledged(id);
+        }
         self.make_ready(id);
         if pulls {
             self.unhold(database, durable);

@@ -10,7 +10,7 @@ use super::{Frame, Local, Moment, Output, Policy, SyncMachine};
 use crate::access::Allow;
 use crate::ids::PeerReplica;
 use crate::limits::replication::{MAX_DROPPED_DATABASES, MAX_KNOWN_HOLDERS};
-use crate::peer_status::Holders;
+use crate::peer_status::{Holders, PeerProgress};
 use crate::replication::internal::SessionProgress;
 
 /// A disconnected peer's progress in one database.
@@ -103,7 +103,7 @@ impl OfflinePeers {
 }
 
 impl SyncMachine {
-    /// [`SyncMachine::holders`] for all databases, open or closed, for persistence.
+    /// [`SyncMachine::holders`] for all databases, open or closed.
     #[must_use]
     pub fn all_holders(&self) -> Holders {
         let databases: BTreeSet<DatabaseId> = self
@@ -127,6 +127,15 @@ impl SyncMachine {
                 (database, holders)
             })
             .collect()
+    }
+
+    /// The state to persist, and to give to [`Self::recall`] after a restart.
+    #[must_use]
+    pub fn peer_progress(&self) -> PeerProgress {
+        PeerProgress {
+            holders: self.all_holders(),
+            early: self.early.clone(),
+        }
     }
 
     /// The durable version vectors of the connected peers that count as copies. The cost does not grow with the peers of other databases.
@@ -158,8 +167,11 @@ impl SyncMachine {
     }
 
     /// Loads persisted peer progress without overwriting newer state.
-    pub fn recall(&mut self, holders: Holders) {
-        for (database, peers) in holders {
+    pub fn recall(&mut self, progress: PeerProgress) {
+        for (database, peers) in progress.early {
+            self.early.entry(database).or_insert(peers);
+        }
+        for (database, peers) in progress.holders {
             let known = self.offline.0.entry(database).or_default();
             for (peer, durable) in peers {
                 if known.len() < MAX_KNOWN_HOLDERS {
@@ -174,6 +186,9 @@ impl SyncMachine {
 
     /// Forgets one or all of a database's peers until they reconnect. Returns whether any was known.
     pub fn forget_holder(&mut self, database: &DatabaseId, peer: Option<&PeerId>) -> bool {
+        if let Some(early) = self.early.get_mut(database) {
+            early.retain(|other| peer.is_some_and(|it| it != other));
+        }
         match peer {
             Some(peer) => self.offline.forget(database, peer),
             None => self.offline.0.remove(database).is_some(),
@@ -188,6 +203,7 @@ impl SyncMachine {
             }
             self.dropped.insert(*database);
             self.offline.forget_all(database);
+            self.early.remove(database);
             let notified = self
                 .peers
                 .iter()

@@ -18,6 +18,7 @@ mod credit;
 pub(crate) mod edge;
 mod exchange;
 mod feed;
+mod first_copy;
 mod hold;
 mod holders;
 mod observe;
@@ -55,7 +56,7 @@ use crate::access::{LocalRole, Policy};
 use crate::engine::types::{Delivery, EngineEvent, LogChunk, Progress};
 pub use crate::ids::SessionId;
 use crate::limits::replication::{MAX_QUESTIONS_PER_SECOND, SYNC_CREDIT_BYTES};
-pub use crate::peer_status::Holders;
+pub use crate::peer_status::{EarlyPeers, Holders, PeerProgress};
 use crate::wire::{ChunkName, ErrorCode, Frame, PROTOCOL_VERSION};
 use admission::Admission;
 use catch_up::{CatchUp, CatchUpOptions};
@@ -348,6 +349,8 @@ pub struct SyncMachine {
     next_session: u64,
     last_stream: StreamNumber,
     offline: OfflinePeers,
+    /// The peers that are no newcomers although they lack the first block; see `first_copy`.
+    early: EarlyPeers,
     /// When to offer databases again to peers that exceeded the session rate limit.
     deferred: BTreeSet<DeferredOffer>,
     /// Databases that were dropped on this node.
@@ -399,6 +402,7 @@ impl SyncMachine {
             next_session: 0,
             last_stream: StreamNumber::default(),
             offline: OfflinePeers::default(),
+            early: EarlyPeers::new(),
             deferred: BTreeSet::new(),
             dropped: BTreeSet::new(),
             reads: BTreeMap::new(),
@@ -580,6 +584,7 @@ impl SyncMachine {
 
     fn advanced(&mut self, database: DatabaseId, progress: &Progress) {
         let is_urgent = self.hold(database, progress);
+        self.record_early_peers(database, progress);
         let Some(local) = self.locals.get_mut(&database) else {
             return;
         };

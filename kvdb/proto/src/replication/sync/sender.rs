@@ -12,6 +12,7 @@ use super::ReadFrom;
 use super::catch_up::Resume;
 use super::chosen::MIN_SPLIT_BYTES;
 use super::credit::SendWindow;
+use super::first_copy::FirstCopy;
 use super::rebases::{QueuedBlock, leading_rebase};
 use super::relay::Relay;
 use crate::engine::types::{LogChunk, Progress};
@@ -51,6 +52,7 @@ pub(super) struct Sender {
     /// The blocks that a selective peer has pulled, which `skip` must not leave out.
     owed: VersionVector,
     peer: PeerPosition,
+    pub(super) first_copy: FirstCopy,
     /// Blocks read and not yet sent.
     queue: VecDeque<QueuedBlock>,
     cursor: LogCursor,
@@ -99,7 +101,7 @@ enum PeerPosition {
     #[default]
     Unknown,
     AboveFloor,
-    /// The peer lacks compacted blocks, and is sent only blocks that do not depend on them.
+    /// The peer lacks compacted or withheld blocks. Unless it is a newcomer, it is sent the blocks that do not depend on them.
     BelowFloor,
 }
 
@@ -143,12 +145,21 @@ impl Sender {
         matches!(self.offer, Offer::Made(_))
     }
 
-    /// Withholds the queued blocks if they include `cut`, or exceed `newcomer_bytes` for a peer that has none of the local
+    /// The blocks that are reported to the peer as compacted, although this node has them.
+    pub(super) fn withheld(&self) -> impl Iterator<Item = &VersionVector> {
+        self.unreadable.iter().chain(self.first_copy.awaited())
+    }
+
+    fn is_newcomer(&self) -> bool {
+        self.first_copy.awaited().is_some()
+    }
+
+    /// Withholds the queued blocks if they include `cut`, or exceed `history_bytes` for a peer that has none of the local
     /// blocks. Returns the block that the peer must get as rows.
     pub(super) fn withhold(
         &mut self,
         local: &Local,
-        newcomer_bytes: Option<usize>,
+        history_bytes: Option<usize>,
         cut: Option<Dot>,
     ) -> Option<Dot> {
         match self.offer {
@@ -157,7 +168,7 @@ impl Sender {
             _ => return None,
         }
         let missing = || self.queue.iter().filter(|it| !self.assumed.covers(&it.dot));
-        let is_newcomer = || {
+        let lacks_all = || {
             local
                 .vv()
                 .iter()
@@ -165,9 +176,9 @@ impl Sender {
         };
         let bytes: usize = missing().map(|it| it.bytes.len()).sum();
         // A read that stops at a large block can be short, although the history is long.
-        let is_long = newcomer_bytes
+        let is_long = history_bytes
             .is_some_and(|threshold| bytes > threshold || self.left_over.is_some())
-            && is_newcomer();
+            && lacks_all();
         let dot = missing()
             .find(|block| is_long || Some(block.dot) == cut)?
             .dot;
@@ -233,6 +244,7 @@ impl Sender {
         if !self.is_selected()
             || is_pulled
             || self.is_withholding()
+            || self.is_newcomer()
             || !theirs.dominates(local.floors())
         {
             self.restart(theirs, local, now);
@@ -269,7 +281,9 @@ impl Sender {
         }
         self.peer = PeerPosition::AboveFloor;
         let below = self.check_floor(local);
-        let done = self.assumed.dominates(local.vv()) || (below && !self.worth_reading(local, now));
+        let done = self.is_newcomer()
+            || self.assumed.dominates(local.vv())
+            || (below && !self.worth_reading(local, now));
         self.cursor = if done {
             LogCursor::End(local.revision() + 1)
         } else {
@@ -280,8 +294,8 @@ impl Sender {
     /// Returns whether the peer has just fallen below the local history floor.
     pub(super) fn check_floor(&mut self, local: &Local) -> bool {
         let mut floors = self.unreadable.iter().chain([local.floors()]);
-        let fell =
-            self.peer == PeerPosition::AboveFloor && floors.any(|it| !self.assumed.dominates(it));
+        let fell = self.peer == PeerPosition::AboveFloor
+            && (self.is_newcomer() || floors.any(|it| !self.assumed.dominates(it)));
         if fell {
             self.peer = PeerPosition::BelowFloor;
         }
@@ -301,7 +315,8 @@ impl Sender {
             && !progress.sealed_overflow
             && next + sealed.len() as u64 == progress.revision + 1;
         let may_defer = (all_remote && !self.is_selected()) || !self.live;
-        if !progress.vv.iter().any(is_missing)
+        if self.is_newcomer()
+            || !progress.vv.iter().any(is_missing)
             || (may_defer && self.relay.defer(at, &progress.vv, self.live, now))
         {
             return;
@@ -522,9 +537,12 @@ impl Sender {
         if !self.needs_snapshot() {
             return true;
         }
+        // The peer may be a newcomer whose own blocks are below the floor. A block that builds on nothing may be older than it.
+        let is_root = |block: &Block| dot.seq == 1 && block.builds_on().next().is_none();
         self.assumed.get(&dot.replica) + 1 == dot.seq
-            && Block::from_store(bytes.clone())
-                .is_ok_and(|block| block.builds_on().all(|on| self.assumed.covers(&on)))
+            && Block::from_store(bytes.clone()).is_ok_and(|block| {
+                !is_root(&block) && block.builds_on().all(|on| self.assumed.covers(&on))
+            })
     }
 }
 

@@ -5,6 +5,7 @@ mod admission;
 mod catching_up;
 mod chosen;
 mod engine;
+mod first_copy;
 mod floors;
 mod hostile;
 mod members;
@@ -508,6 +509,10 @@ fn with_too_many_gaps_the_log_is_read_from_its_start() {
         let progress = Progress {
             vv: (0..=gaps).map(|n| (writer(n), 1)).collect(),
             revision: 1,
+            first_block: Some(Dot {
+                replica: writer(0),
+                seq: 1,
+            }),
             ..Progress::default()
         };
         machine.handle(

@@ -22,7 +22,7 @@ use super::snapshot::Ending;
 use super::{Moment, OpenedView, PeerId, PeerReplica, SessionId, SyncMachine};
 use crate::engine::mirror::{MAX_IN_PLACE_BYTES, MirrorStep, Received, Taken};
 use crate::engine::types::SnapshotOutcome;
-use crate::limits::replication::{MAX_FETCHES_PER_PEER, NEWCOMER_BYTES, STAGED_BYTES};
+use crate::limits::replication::{MAX_FETCHES_PER_PEER, NEW_HOLDER_BYTES, STAGED_BYTES};
 use crate::wire::catch_up::{CatchUpFrame, Refusal};
 use fetch::{Fetch, Link, Meter};
 use pass::Pass;
@@ -60,8 +60,8 @@ pub type Verify = fn(bytes::Bytes) -> Result<crdt::Block, crdt::BlockError>;
 /// The parameters of catching up by rows. Nodes use the default; simulations scale the size down, and have no real signatures.
 #[derive(Debug, Clone, Copy)]
 pub struct CatchUpOptions {
-    /// The longest history, in bytes, that is sent as blocks to a peer with an empty copy.
-    pub newcomer_bytes: usize,
+    /// The longest history, in bytes, that is sent as blocks to a member with an empty copy.
+    pub new_holder_bytes: usize,
     /// Checks a block that has arrived in pieces.
     pub verify: Verify,
 }
@@ -69,7 +69,7 @@ pub struct CatchUpOptions {
 impl Default for CatchUpOptions {
     fn default() -> Self {
         Self {
-            newcomer_bytes: NEWCOMER_BYTES,
+            new_holder_bytes: NEW_HOLDER_BYTES,
             verify: |bytes| crdt::Block::verify_single(bytes, |_| false),
         }
     }
@@ -388,11 +388,14 @@ impl SyncMachine {
             .get(&client.database)
             .map(super::Local::revision);
         if let Some(revision) = revision.filter(|_| self.count_request(id)) {
-            let theirs = self.sessions.get(&id).map(|it| it.reported.clone());
+            let session = self.sessions.get(&id);
+            let theirs = session.map(|it| it.reported.clone());
+            let first_copy = session.and_then(|it| it.sender.first_copy.awaited().cloned());
             let request = OpenRequest {
                 number,
                 is_copy: self.access.counts_as_copy(&client.peer),
                 theirs: &theirs.unwrap_or_default(),
+                first_copy: first_copy.as_ref(),
                 revision,
                 fresh: self.snapshots.next_view(),
             };

@@ -1,9 +1,10 @@
 //! Decides when to catch up by rows although the sender still has the blocks.
 //!
-//! **The rule.** A sender withholds its blocks and offers rows if the receiver lacks all of a long history, or if the link was cut twice
+//! **The rule.** A sender withholds its blocks and offers rows if one member lacks all of another's long history, or if the link was cut twice
 //! during the same large block. The receiver declines if it may not accept rows from that sender, or if its last attempt to fetch rows has
 //! failed. A subscriber delays declining a read-only subscriber's offer until it has caught up with the connected writers, or until no
-//! writer has connected in time, because a writer's rows may make the blocks unnecessary.
+//! writer has connected in time, because a writer's rows may make the blocks unnecessary. A newcomer gets no offer, since it must not
+//! decline; see `first_copy`.
 //!
 //! A standalone node also fetches rows if its store keeps refusing blocks: on a full disk, deletes wait behind the refused puts.
 
@@ -13,7 +14,7 @@ use crdt::{DatabaseId, Dot};
 
 use super::super::session::Session;
 use super::{Action, CatchUpFrame, SessionId, SyncMachine};
-use crate::access::LocalRole;
+use crate::access::{Access, LocalRole};
 use crate::limits::replication::{BLOCKS_FRAME_BYTES, MAX_REMEMBERED_PEERS, SNAPSHOT_PATIENCE};
 use crate::replication::sync::edge::wants_all;
 use crate::replication::{Moment, PeerReplica};
@@ -69,12 +70,12 @@ impl SyncMachine {
         };
         let cut = self.catch_up.cuts.block(session);
         // An edge replica uploads even a long history as blocks: the fleet needs the signed blocks, and its watchers need every change.
-        let is_upload =
-            self.access.rules.role != LocalRole::Full && self.access.counts_as_copy(&session.peer);
+        let is_between_members = self.access.rules.role == LocalRole::Full
+            && *self.access.of(&session.peer) == Access::Member;
         // No peer accepts rows from a read-only subscriber. If it may have to relay the block, it needs the block itself, in pieces.
         let cut = cut.filter(|_| !self.is_relaying_reader(session));
-        let options = self.catch_up.options.filter(|_| !is_upload);
-        let history = options.map(|it| it.newcomer_bytes);
+        let options = self.catch_up.options.filter(|_| is_between_members);
+        let history = options.map(|it| it.new_holder_bytes);
         if let Some(session) = self.sessions.get_mut(&id)
             && let Some(local) = self.locals.get(&session.database)
             && let Some(dot) = session.sender.withhold(local, history, cut)

@@ -75,6 +75,8 @@ pub(super) struct OpenRequest<'a> {
     pub(super) is_copy: bool,
     /// The client's version vector.
     pub(super) theirs: &'a VersionVector,
+    /// The blocks that a newcomer's view must include. An older view may have values that were deleted before it joined.
+    pub(super) first_copy: Option<&'a VersionVector>,
     /// The local copy's current revision.
     pub(super) revision: u64,
     /// The id for a new view, if one is needed.
@@ -199,6 +201,7 @@ impl Server {
         let OpenRequest {
             is_copy,
             theirs,
+            first_copy,
             revision,
             fresh,
             ..
@@ -210,7 +213,9 @@ impl Server {
             let is_current = (newest.opened.as_ref()).is_none_or(|it| it.revision == revision)
                 && effects.now < newest.began + VIEW_LIFETIME / 2;
             let is_crowded = is_full || own().count() >= MAX_VIEWS_PER_DATABASE;
-            let is_useful = (newest.opened.as_ref()).is_some_and(|it| !theirs.dominates(&it.vv));
+            let is_useful = (newest.opened.as_ref()).is_some_and(|view| {
+                !theirs.dominates(&view.vv) && first_copy.is_none_or(|it| view.vv.dominates(it))
+            });
             if is_current || (is_crowded && !is_copy) {
                 return (is_current || is_useful).then_some(*id);
             }
@@ -434,6 +439,7 @@ mod tests {
             number: 1,
             is_copy,
             theirs: &VersionVector::default(),
+            first_copy: None,
             revision: 1,
             fresh: SnapshotId { boot: 1, view: 1 },
         };

@@ -208,6 +208,7 @@ impl Sender {
             view: self.views,
         };
         let request = OpenRequest {
+            first_copy: None,
             number: 1,
             is_copy,
             theirs: &self.theirs.clone(),

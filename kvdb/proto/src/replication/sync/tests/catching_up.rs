@@ -3,9 +3,7 @@
 use crdt::SnapshotHead;
 
 use super::*;
-use crate::limits::replication::{
-    BLOCKS_FRAME_BYTES, NEWCOMER_BYTES, SNAPSHOT_PATIENCE, SNAPSHOT_STALL,
-};
+use crate::limits::replication::{BLOCKS_FRAME_BYTES, SNAPSHOT_PATIENCE, SNAPSHOT_STALL};
 
 /// The first nodes have written and dropped history, while the last one, the receiver, has been away.
 pub(super) fn away(releases: Releases, nodes: usize, seed: u64) -> (World, DatabaseId) {
@@ -105,31 +103,6 @@ fn peers_can_be_below_each_others_floor() {
             assert_eq!([world.nodes[0].begun, world.nodes[1].begun], [1, 1]);
         }
     }
-}
-
-#[test]
-fn newcomer_gets_a_short_history_as_blocks_and_a_long_one_as_rows() {
-    for (keys, is_long) in [
-        (NEWCOMER_BYTES / 2_000, false),
-        (NEWCOMER_BYTES / 1_000, true),
-    ] {
-        let (mut world, db) = with_newcomers(2, keys);
-        world.connect(0, 1);
-        world.settle();
-        world.assert_equal(&db);
-        assert_eq!(world.nodes[0].count("rows") > 0, is_long);
-        assert_eq!(world.nodes[0].count("blocks") == 0, is_long);
-    }
-}
-
-#[test]
-fn newcomer_gets_the_blocks_if_the_sender_cannot_read_its_rows() {
-    let (mut world, db) = with_newcomers(2, 100);
-    world.opens_views = false;
-    world.connect(0, 1);
-    world.pass(Duration::from_secs(1));
-    world.assert_equal(&db);
-    assert_eq!(world.nodes[1].begun, 1);
 }
 
 #[test]

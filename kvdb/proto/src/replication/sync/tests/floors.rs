@@ -12,7 +12,8 @@ fn below_the_floor() -> (World, DatabaseId) {
     world.opens_views = false;
     let db = database("d");
     (0..2).for_each(|n| world.open(n, db));
-    (0..50).for_each(|i| world.put(0, db, &format!("/k{i}"), 100));
+    world.share_first_block(db);
+    (1..50).for_each(|i| world.put(0, db, &format!("/k{i}"), 100));
     while world.step() {}
     world.truncate(0, db, 40);
     while world.step() {}
@@ -29,7 +30,7 @@ fn a_peer_below_the_floor_is_told_and_nothing_loops() {
     let b = world.nodes[1].id;
     // What the one lacks has come; what the other lacks is not there to be sent.
     assert_eq!(world.nodes[0].engine.replica(&db).meta().revision, 51);
-    assert_eq!(world.nodes[1].engine.replica(&db).meta().revision, 1);
+    assert_eq!(world.nodes[1].engine.replica(&db).meta().revision, 2);
     assert_eq!(world.nodes[0].reports, [Report::NeedsSnapshot(b, db)]);
     assert_eq!(world.nodes[1].reports, [Report::BelowFloor(a, db)]);
     let status =
@@ -84,6 +85,7 @@ fn compacted_blocks_come_from_another_peer() {
         world.opens_views = seed % 4 < 2;
         let db = database("d");
         (0..3).for_each(|n| world.open(n, db));
+        world.share_first_block(db);
         (0..60).for_each(|i| world.put(0, db, &format!("/k{}", i % 7), 2_000));
         world.connect(0, 2);
         world.pass(MINUTE);
@@ -110,10 +112,7 @@ fn history_dropped_while_it_is_sent_is_noticed() {
         world.opens_views = false;
         let db = database("d");
         (0..2).for_each(|n| world.open(n, db));
-        // A newcomer is offered rows first, and gets blocks once that has failed.
-        if steps % 2 == 0 {
-            world.share_first_block(db);
-        }
+        world.share_first_block(db);
         (0..200).for_each(|i| world.put(0, db, &format!("/k{i}"), 4_000));
         while world.step() {}
         world.connect(0, 1);
@@ -187,6 +186,7 @@ fn compaction_is_reported_before_the_next_round() {
     world.open(0, db);
     (0..3).for_each(|i| world.put(0, db, &format!("/k{i}"), 10));
     while world.step() {}
+    world.make_early(db);
     world.input(0, Input::PeerUp(other));
     let hello = Hello {
         credit_bytes: 1,
@@ -203,7 +203,6 @@ fn compaction_is_reported_before_the_next_round() {
     ] {
         world.receive(0, other, &frame);
     }
-    world.receive_any(0, other, &AnyFrame::CatchUp(db, CatchUpFrame::Decline));
     // One block is on its way, for the next there is no credit.
     while world.step() {}
     assert_eq!(world.nodes[0].reports, []);
@@ -308,7 +307,7 @@ fn offline_peer_keeps_its_last_acknowledged_progress() {
     let mut next = World::of(1);
     next.nodes[0]
         .machine
-        .recall(world.nodes[0].machine.all_holders());
+        .recall(world.nodes[0].machine.peer_progress());
     assert_eq!(next.nodes[0].machine.holders(&db), holders(&world));
     assert!(next.nodes[0].machine.forget_holder(&db, Some(&other)));
     assert!(
@@ -430,10 +429,10 @@ fn longest_offline_peer_is_evicted() {
     }
     // Nor does an earlier run bring more of them.
     let mut machine = Release::Current.machine(peer(0), 1);
-    machine.recall(BTreeMap::from([(
-        db,
-        peers.iter().map(|id| (*id, durable.clone())).collect(),
-    )]));
+    let mut progress = PeerProgress::default();
+    let known = peers.iter().map(|id| (*id, durable.clone()));
+    progress.holders.insert(db, known.collect());
+    machine.recall(progress);
     assert_eq!(machine.holders(&db).len(), MAX_KNOWN_HOLDERS);
 }
 

@@ -17,6 +17,7 @@ pub(super) fn against(frames: Vec<Frame>) -> World {
     world.open(0, db);
     world.put(0, db, "/a", 1);
     while world.step() {}
+    world.make_early(db);
     let other = world.nodes[1].id;
     world.input(0, Input::PeerUp(other));
     for frame in frames {
@@ -422,6 +423,7 @@ fn databases_share_a_full_queue_in_turn() {
     world.input(0, Input::PeerUp(other));
     world.receive(0, other, &hello());
     for db in &dbs {
+        world.make_early(*db);
         world.receive(0, other, &Frame::Open(*db));
         world.receive(
             0,
@@ -432,7 +434,6 @@ fn databases_share_a_full_queue_in_turn() {
                 last: true,
             },
         );
-        world.receive_any(0, other, &AnyFrame::CatchUp(*db, CatchUpFrame::Decline));
     }
     while world.step() {}
     let queued = world.nodes[0].order.len();

@@ -375,13 +375,19 @@ impl World {
         self.queue_events(n);
     }
 
-    /// Gives all nodes a block of the first one. None is then a newcomer, so they get a long history as blocks rather than rows.
+    /// Gives all nodes a block of the first one. None is then a newcomer, so they get the history as blocks rather than rows.
     pub(super) fn share_first_block(&mut self, db: DatabaseId) {
         let block = self.nodes[0].engine.put(db, "/first", b"v");
         self.queue_events(0);
         for n in 1..self.nodes.len() {
             self.import(n, db, vec![block.clone()]);
         }
+    }
+
+    /// Lets the first node send its whole history to the second, as if they had met before its first write.
+    pub(super) fn make_early(&mut self, db: DatabaseId) {
+        let early = self.nodes[1].id;
+        self.nodes[0].machine.early.insert(db, [early].into());
     }
 
     pub(super) fn change_access(&mut self, n: usize, change: impl FnOnce(&mut Policy)) {
