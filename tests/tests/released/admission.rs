@@ -2,11 +2,12 @@
 
 use std::fs;
 
+use harness::{Node, wait_equal, wait_for};
 use serde_json::Value;
 
 use super::{
-    V0_8, assert_refused, assert_writable, cli, reserve_group_ports, since, stop_and_verify,
-    try_cli,
+    GROUP_PORT, V0_8, assert_refused, assert_writable, cli, reserve_group_ports, since,
+    stop_and_verify, try_cli,
 };
 use crate::sharing::{self, assert_group, assert_removed, run, subscribe};
 
@@ -66,6 +67,59 @@ fn owned_group_keeps_its_owner_its_rights_its_data_and_its_tickets() {
         assert_group(&[owner, writer, first], &[reader, new_reader]);
         assert_removed(second);
         assert_writable(writer, "notes");
+        nodes.iter_mut().for_each(stop_and_verify);
+    }
+}
+
+/// The line of `kvdb status` that admits the node's former peers.
+fn advised_allow_list(node: &Node) -> String {
+    wait_for("the allow list in the status", || {
+        let output = try_cli(node, &["status"]);
+        let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        let line = &text[text.find("p2p.allow = [")?..];
+        Some(line[..=line.find(']')?].to_owned())
+    })
+}
+
+#[test]
+fn open_nodes_are_closed_until_they_get_the_allow_list_from_their_status() {
+    for release in since(V0_8) {
+        let _ports = reserve_group_ports();
+        let mut nodes =
+            ["first", "second"].map(|name| release.node(&format!("open/{name}"), "data"));
+        for (node, port) in nodes.iter_mut().zip(GROUP_PORT..) {
+            node.peer = port;
+            node.spawn();
+            node.wait_up();
+            release.assert_contents(node, "open/expected", &["demo"]);
+        }
+        let keys = nodes[0].state().unwrap().0;
+        let unconfirmed = try_cli(
+            &nodes[0],
+            &[
+                "put",
+                "/apart",
+                "v",
+                "--db=demo",
+                "--require=2",
+                "--deadline=3s",
+            ],
+        );
+        assert_eq!(unconfirmed.status.code(), Some(4), "{unconfirmed:?}");
+        nodes[1].confirm("/also-apart", "v", "");
+
+        let lines = nodes.each_ref().map(advised_allow_list);
+        assert_eq!(nodes[1].read("/apart").unwrap().status, 404);
+        assert_eq!(nodes[0].read("/also-apart").unwrap().status, 404);
+        let ids = release.read("open/peers");
+        for ((node, line), other) in nodes.iter_mut().zip(lines).zip(ids.lines().rev()) {
+            assert_eq!(line, format!("p2p.allow = [{other:?}]"));
+            node.stop();
+            fs::write(node.path("data/kvdb.toml"), line).unwrap();
+            node.spawn();
+            node.wait_up();
+        }
+        wait_equal(&[&nodes[0], &nodes[1]], |found| found == keys + 2);
         nodes.iter_mut().for_each(stop_and_verify);
     }
 }
