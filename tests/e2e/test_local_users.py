@@ -5,6 +5,7 @@ import shutil
 import signal
 import socket
 import stat
+import struct
 import subprocess
 from collections.abc import Iterator, Sequence
 from contextlib import closing
@@ -15,7 +16,7 @@ from tempfile import TemporaryDirectory
 import pytest
 from playwright.sync_api import Browser, Page, expect
 
-from cluster import ADMIN_TOKEN, BINARY, ENVIRONMENT, TIMEOUT, Api, Cluster, Node, program, run, wait_until
+from cluster import ADMIN_TOKEN, BINARY, ENVIRONMENT, TIMEOUT, Api, Cluster, Node, free_port, program, run, wait_until
 from console import png, visit
 
 ANN = 60_001
@@ -34,7 +35,7 @@ def curl(uid: int, url: str, *flags: str) -> tuple[int, str]:
     return int(output[-3:]), output[:-3]
 
 
-def connect(uid: int, port: int) -> socket.socket:
+def connect(uid: int, port: int, source_port: int = 0) -> socket.socket:
     """A connection of that user. A socket belongs to the user who has created it."""
     os.seteuid(uid)
     try:
@@ -42,6 +43,7 @@ def connect(uid: int, port: int) -> socket.socket:
     finally:
         os.seteuid(0)
     connection.settimeout(TIMEOUT)
+    connection.bind(("127.0.0.1", source_port))
     connection.connect(("127.0.0.1", port))
     return connection
 
@@ -54,6 +56,15 @@ def redis(uid: int, node: Node, *commands: str) -> list[str]:
 
 def port(node: Api) -> int:
     return int(node.url.rpartition(":")[2])
+
+
+def freeze(node: Node) -> subprocess.Popen[bytes]:
+    """Makes the node accept connections only after their clients have finished with them."""
+    assert node.process
+    node.process.send_signal(signal.SIGSTOP)
+    threads = Path(f"/proc/{node.process.pid}/task")
+    wait_until(lambda: all("\tT (stopped)" in (thread / "status").read_text() for thread in threads.iterdir()))
+    return node.process
 
 
 def token_file(node: Node) -> str:
@@ -147,20 +158,31 @@ def test_half_closed_connection_keeps_its_user_and_a_closed_one_has_none(machine
         return connection
 
     node = machine.start()
-    assert node.process
-    # The node accepts each connection only after its client has finished with it.
-    node.process.send_signal(signal.SIGSTOP)
-    status = Path(f"/proc/{node.process.pid}/task")
-    wait_until(lambda: all("\tT (stopped)" in (task / "status").read_text() for task in status.iterdir()))
+    process = freeze(node)
     send(BOB, port(node), PUT.replace("diary", "forged")).close()
     send(BOB, node.redis_port, "SET forged x\r\n").close()
     with (
         closing(send(BOB, port(node), PUT.replace("diary", "forged"))) as bob,
         closing(send(ANN, port(node), PUT)) as ann,
     ):
-        node.process.send_signal(signal.SIGCONT)
+        process.send_signal(signal.SIGCONT)
         assert (bob.recv(12), ann.recv(12)) == (b"HTTP/1.1 401", b"HTTP/1.1 200")
     wait_until(lambda: "kvdb_authentication_failures_total 3\n" in node.request("GET", "/metrics").text)
+    assert node.cli("ls").split() == ["/diary"]
+
+
+def test_reset_connection_does_not_get_the_user_of_its_successor(machine: Machine) -> None:
+    node = machine.start()
+    process = freeze(node)
+    source_port = free_port()
+    with closing(connect(BOB, port(node), source_port)) as bob:
+        bob.sendall(PUT.replace("diary", "forged").encode())
+        bob.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    with closing(connect(ANN, port(node), source_port)) as ann:
+        ann.sendall(PUT.encode())
+        process.send_signal(signal.SIGCONT)
+        assert ann.recv(12) == b"HTTP/1.1 200"
+        wait_until(lambda: "kvdb_authentication_failures_total 1\n" in node.request("GET", "/metrics").text)
     assert node.cli("ls").split() == ["/diary"]
 
 
