@@ -26,8 +26,8 @@ fn check_dots(dir: &Path, seen: &mut BTreeMap<Dot, BlockHash>) {
     let record = store.databases().unwrap().remove(0);
     assert!(store.verify(&record.id).unwrap().is_sound());
     let view = store.snapshot(&record.id).unwrap();
-    for entry in view.log(1) {
-        let dot = entry.unwrap().dot;
+    let entries = view.log(1).map(Result::unwrap);
+    for crdt::LogEntry { dot, .. } in entries.filter(crdt::LogEntry::names_block) {
         let hash = view.block(&dot).unwrap().unwrap().hash;
         assert_eq!(
             *seen.entry(dot).or_insert(hash),
