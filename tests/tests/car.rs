@@ -172,12 +172,14 @@ fn fleet_exports_but_refuses_an_import() {
     // The refusal must arrive although the node does not read the file.
     let large = member.path("large.car");
     std::fs::write(&large, vec![0; 32 << 20]).unwrap();
-    for node in [&member, &edge] {
+    // The replica's history begins after its first copy, so the member's file comes first.
+    let peer = lone();
+    for (node, key) in [(&member, "/member"), (&edge, "/edge")] {
         let import = format!("dag import {}", large.display());
         assert_refused(node, &import, b"", "only a standalone node");
-        let peer = lone();
+        run(node, &format!("put {key} v"), b"");
         carry(node, &peer, "default");
-        assert_eq!(run(&peer, "get /k", b""), b"v");
+        assert_eq!(run(&peer, &format!("get {key}"), b""), b"v");
     }
 }
 

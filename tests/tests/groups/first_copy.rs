@@ -81,7 +81,8 @@ fn new_reader_catches_up_with_a_writer_of_the_last_release() {
     nodes[0].program = OldRelease::get().program().into();
     nodes.iter_mut().for_each(start);
     let [a, mut b, reader] = nodes;
-    form(&[&a, &b]);
+    subscribe(&b, &ok(&a, "share notes"));
+    wait_synced(&[&a, &b]);
     b.stop();
     delete_password(&a, true);
     subscribe(&reader, &ok(&a, "share notes --read-only"));
