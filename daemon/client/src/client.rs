@@ -127,14 +127,24 @@ impl Client {
         })
     }
 
-    /// Sets the bearer token sent with each request. With an empty one, the client sends none.
+    /// Sets the bearer token sent with each request.
     ///
-    /// By default, a request to the URL of a node that runs in `KVDB_DATA_DIR` or in the default data directory has the token from
-    /// that directory.
+    /// Without one, or with an empty one, a request to the URL of a node that runs in `KVDB_DATA_DIR` or in the default data directory has
+    /// the token from that directory.
     #[must_use]
     pub fn with_token(self, token: &str) -> Self {
         Self {
-            token: Some(token.into()),
+            token: (!token.is_empty()).then(|| token.into()),
+            ..self
+        }
+    }
+
+    /// Makes the client send no token, not even one that it can find.
+    #[doc(hidden, alias = "internal")]
+    #[must_use]
+    pub fn without_token(self) -> Self {
+        Self {
+            token: Some(Arc::default()),
             ..self
         }
     }

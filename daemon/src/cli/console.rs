@@ -37,7 +37,8 @@ pub(super) fn console(args: &ConsoleArgs) -> Result<(), Failure> {
     // A link without a token also works in a sandboxed browser, which cannot read the private file.
     let accepts = |token: &str| client.clone().with_token(token).current_token().is_ok();
     let node = users_nodes().at(url);
-    let node = node.filter(|node| node.token.as_deref().is_some_and(accepts) && !accepts(""));
+    let needs_token = || client.clone().without_token().current_token().is_err();
+    let node = node.filter(|node| node.token.as_deref().is_some_and(accepts) && needs_token());
     let token = node.iter().flat_map(|it| &it.token);
     let mut link = format!("{url}/ui/");
     link.extend(token.map(|secret| format!("#token={secret}")));

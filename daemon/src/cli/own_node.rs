@@ -24,7 +24,7 @@ pub(super) fn own_node() -> Option<OwnNode> {
     let directory = data_directory()?;
     Some(OwnNode {
         stopped: format!(
-            "no node is serving your data directory {}; start it with `kvdb peer` or `kvdb up`, or name another node with --server or KVDB_SERVER",
+            "no node is serving your data directory {}; start it with `kvdb peer` or `kvdb up`, wait until it is ready, or name another node with --server or KVDB_SERVER",
             directory.display()
         ),
         nodes: LocalNodes::new(published_in(directory)),

@@ -80,8 +80,7 @@ impl ServerArgs {
             .fold(client, Client::with_max_delay);
         let client = client.retrying_not_ready(NOT_READY_TIMEOUT);
         client.choose_fleet()?;
-        let token = self.token.as_deref().filter(|token| !token.is_empty());
-        Ok(token.into_iter().fold(client, Client::with_token))
+        Ok(client.with_token(self.token.as_deref().unwrap_or_default()))
     }
 
     /// A single-server client for long-running operations.
