@@ -84,6 +84,17 @@ impl Harness {
                     .map(|member| (fleet.peer(member), access.clone())),
             );
             fleet.world.set_access(node, rules);
+            // These rules hide that its peers are members, which would get rows unless it had met them before its first sale.
+            let met = fleet
+                .members()
+                .map(|member| (fleet.peer(member), crdt::VersionVector::default()));
+            let mut progress = kvdb_proto::replication::sync::PeerProgress::default();
+            progress.holders.insert(sales(node), met.collect());
+            fleet.world.nodes[node]
+                .process_mut()
+                .unwrap()
+                .machine
+                .recall(progress);
             fleet.world.open_database(node, sales(node));
             fleet
                 .world

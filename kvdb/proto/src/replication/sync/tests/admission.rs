@@ -377,6 +377,8 @@ fn a_database_that_cannot_be_merged_into_stops_no_other() {
     for db in [damaged, whole] {
         (0..2).for_each(|n| world.open(n, db));
         (0..100).for_each(|i| world.put(0, db, &format!("/k{i}"), 10_000));
+        while world.step() {}
+        world.make_early(db);
     }
     world.nodes[1].engine.corrupt = Some(damaged);
     world.connect(0, 1);

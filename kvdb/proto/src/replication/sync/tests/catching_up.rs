@@ -21,6 +21,7 @@ fn away_with(releases: &[Release], seed: u64) -> (World, DatabaseId) {
     for a in 0..last {
         (a + 1..=last).for_each(|b| world.connect(a, b));
     }
+    world.settle();
     (0..20).for_each(|i| world.put(i % (last + 1), db, &format!("/k{i}"), 30));
     world.settle();
     (0..last).for_each(|n| world.disconnect(n, last));

@@ -288,6 +288,8 @@ fn offline_peer_keeps_its_last_acknowledged_progress() {
     world.nodes[1].engine = TestEngine::new(9);
     world.nodes[1].engine.never_syncs = true;
     world.open(1, db);
+    // Rows would be synced, unlike blocks.
+    world.make_early(db);
     world.connect(0, 1);
     assert_eq!(holders(&world), BTreeMap::from([(other, all)]));
     world.settle();

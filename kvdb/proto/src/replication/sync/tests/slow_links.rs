@@ -48,6 +48,7 @@ fn slow_frame_in_either_direction_is_movement_for_the_replica_and_all_members() 
     for (to, from) in [(0, 1), (1, 0)] {
         let (mut world, db) = replica_of_two();
         world.connect(1, 2);
+        while world.step() {}
         world.put(1, db, "/k", 1);
         world.pass(SECOND);
         assert_eq!(world.moving_links(), [0, 0, 0]);
