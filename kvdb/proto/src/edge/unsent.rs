@@ -32,7 +32,8 @@ pub fn unsent_blocks(
 }
 
 /// The blocks that the fleet needs next but cannot get, because they are compacted or members would refuse them. Empty while any other
-/// block can be sent.
+/// block can be sent, until the fleet has another replica's rebase of one of them. That replica's later writes pass through this copy, so
+/// there may always be a block to send.
 ///
 /// # Errors
 /// The view cannot be read.
@@ -43,6 +44,7 @@ pub fn obstacles(
     scope: &Scope,
 ) -> Result<Vec<Dot>, RebaseError> {
     let mut found = Vec::new();
+    let mut can_send = false;
     let mut manifests = Manifests::default();
     if !scope.add_only.is_empty() && !fleet.dominates(merged) {
         manifests.read(&view.row(&Key::ballots())?, view)?;
@@ -53,9 +55,16 @@ pub fn obstacles(
         match block(view, &dot)?.filter(|it| scope.permits(it)) {
             Some(next) if scope.add_only.is_late(&next, &manifests, fleet) => found.push(dot),
             Some(next) if has_collision(view, &next, scope)? => found.push(dot),
-            Some(next) if next.builds_on().all(|on| fleet.covers(&on)) => return Ok(Vec::new()),
+            Some(next) if next.builds_on().all(|on| fleet.covers(&on)) => can_send = true,
             Some(_) => {}
             None => found.push(dot),
+        }
+    }
+    if can_send && !found.is_empty() {
+        manifests.read(&view.row(&Key::ballots())?, view)?;
+        let mut speakers = found.iter().flat_map(|dot| manifests.speakers(*dot));
+        if !speakers.any(|(speaker, _)| fleet.covers(&speaker)) {
+            return Ok(Vec::new());
         }
     }
     Ok(found)
