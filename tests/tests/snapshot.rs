@@ -169,6 +169,10 @@ async fn interrupted_snapshot_is_retried_until_the_nodes_converge() {
         tokio::time::sleep(Duration::from_millis(pause)).await;
         // Drops the handles without closing.
         drop((b, db_b));
+        // Unlike `close`, a drop may return before the store is closed.
+        let lock = std::fs::File::open(empty.path().join("store/kvdb.lock")).unwrap();
+        eventually("the store to close", async || lock.try_lock().is_ok()).await;
+        lock.unlock().unwrap();
     }
     let (b, db_b) = open(empty.path(), true).await;
     connect(&b, &a).await;
