@@ -58,9 +58,10 @@ fn preparation(page: &str) -> &'static [&'static str] {
         "subscribe" => &["kvdb peer", "kvdb share notes > ticket", "kvdb peer"],
         "subscribers" => &[
             "kvdb peer --name laptop",
-            "kvdb share notes > ticket",
+            "echo $KVDB_SERVER > laptop",
             "kvdb peer",
-            "kvdb subscribe TICKET",
+            "kvdb share notes > ticket",
+            "kvdb subscribe TICKET --server $(cat laptop)",
         ],
         "trash" | "undo" => &[
             "kvdb peer",
