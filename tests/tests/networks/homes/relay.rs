@@ -64,7 +64,7 @@ fn relay_and_strangers_get_no_data() {
     let with_relay = format!("peer --relay {address}");
     let [a, b] = [0, 1].map(|n| homes[n].laptop().running(&with_relay));
     // This node admits the other two, and has a database `default` too.
-    let statuses = [&a, &b].map(|machine| machine.json("/v1/status").unwrap());
+    let statuses = [&a, &b].map(|machine| machine.json("status").unwrap());
     let ids = statuses
         .each_ref()
         .map(|status| status["peer_id"].as_str().unwrap());
