@@ -113,7 +113,7 @@ test-floods: setup
 	scripts/nextest '$(FLOODS)'
 
 test-storage: setup
-	scripts/nextest 'not ($(FLEET) | $(NETWORK) | $(CATCHING_UP) | ($(EDGE)) | $(FLOODS) | $(SIMULATED) | $(UPGRADE))'
+	$(WITH_RELEASE) scripts/nextest 'not ($(FLEET) | $(NETWORK) | $(CATCHING_UP) | ($(EDGE)) | $(FLOODS) | $(SIMULATED) | $(UPGRADE))'
 
 e2e-build:
 	scripts/setup.sh --ci
