@@ -57,6 +57,7 @@ use super::{
     Charter, GroupId, MAX_CHANGES, MAX_CUTOFFS, Presence, Right, Roster, SubscriptionState, Ticket,
     TicketRefusal,
 };
+use kvdb_proto::internal::FirstBlocks;
 use kvdb_proto::internal::admission::{
     InvitationId, InvitationProof, InvitationSecret, MemberName,
 };
@@ -260,7 +261,7 @@ records! {
     Record [
         version: OneOf("a version", &[0, 1, 2, 3, RECORD_VERSION]), id: "a group", name: "a name", generation: "a generation",
         phase: OneOf("a phase", &PHASES), target, tickets: List("tickets", MAX_INVITATIONS, Standard), roster, review: Omitted, disputes: Omitted, arrival: Omitted, inherited_relays: Omitted,
-        given_addresses: Omitted, used_ticket: Omitted
+        given_addresses: Omitted, first_blocks: Omitted, used_ticket: Omitted
     ];
 }
 
@@ -304,6 +305,7 @@ impl Record {
             ADDRESSES.encode(&self.inherited_relays),
             USES.encode(&uses),
             GIVEN_ADDRESSES.encode(&self.given_addresses),
+            Standard.encode(&self.first_blocks.0),
             Tail(Standard).encode(&self.used_ticket),
         ];
         parts.concat().into()
@@ -331,6 +333,9 @@ impl Record {
                 ticket.uses = uses.get(&ticket.id).cloned();
             }
             record.given_addresses = GIVEN_ADDRESSES.read(&mut input)?;
+            record.first_blocks = FirstBlocks(Standard.read(&mut input)?);
+        } else {
+            record.first_blocks = FirstBlocks::of(&record.target, &VersionVector::default());
         }
         record.used_ticket = Tail(Standard).read(&mut input)?;
         input.finish()?;

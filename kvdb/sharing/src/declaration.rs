@@ -169,6 +169,12 @@ impl CopyReview {
         unheard.map(|it| it.peer).collect()
     }
 
+    /// Whether the roster has a removal of this node that the cutoffs do not take into account yet. It may already be lifted.
+    pub(crate) fn has_unheard_removal(&self, roster: &Roster, me: &PeerId) -> bool {
+        let mut changes = roster.changes_of(me);
+        changes.any(|change| change.right == Right::Removed && !self.heard.contains(&change.id()))
+    }
+
     pub(crate) fn is_writer(&self, roster: &Roster, me: &PeerId) -> bool {
         roster.right(me) == Some(Right::Write) && self.term >= Some(roster.term(me))
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use crdt::{DatabaseId, DatabaseName, Signer, Verifier, VersionVector};
-use kvdb_proto::internal::{GroupRules, Owner, StreamNumber, Subscribers};
+use kvdb_proto::internal::{FirstBlocks, GroupRules, Owner, StreamNumber, Subscribers};
 use kvdb_proto::replication::internal::PeerStates;
 use kvdb_proto::{Multiaddr, PeerId};
 
@@ -135,6 +135,7 @@ impl Group {
                 ..earlier.record.review.clone()
             };
             record.arrival.clone_from(&earlier.record.arrival);
+            record.first_blocks = earlier.record.first_blocks.clone();
             group.exchanges = kept.exchanges.clone();
             group.rollback = kept.rollback.clone();
             if was_writer && is_valid(&kept) {
@@ -155,6 +156,11 @@ impl Group {
         group.record.target = target;
         group.record.used_ticket = Some(ticket.id());
         group.refresh(host);
+        let none = VersionVector::default();
+        let merged = host.copy.map_or(&none, |copy| &copy.merged);
+        if earlier.is_none() || merged.is_empty() || group.first_blocks().are_awaited_by(merged) {
+            group.record.first_blocks = FirstBlocks::of(group.target(), merged);
+        }
         Ok(group)
     }
 
@@ -181,12 +187,20 @@ impl Group {
         }
         let me = self.me;
         let Record {
-            id, roster, review, ..
+            id,
+            roster,
+            review,
+            first_blocks,
+            ..
         } = &mut self.record;
         review.recover_cutoffs(roster, &me);
         // Each step below reads the previous step's declaration from the roster, so the node declares after every step.
         roster.declare(id, me, review.declaration(host.copy.is_some()), host);
         let Some(copy) = host.copy else { return };
+        // A readmission can arrive in a roster, before the node has joined again.
+        if roster.right(&me) == Some(Right::Removed) || review.has_unheard_removal(roster, &me) {
+            *first_blocks = FirstBlocks::after(&bounded(&copy.merged));
+        }
         review.update_cutoffs(roster, &me, copy);
         roster.declare(id, me, review.declaration(true), host);
         if self.rollback != RollbackState::Running {
@@ -289,6 +303,11 @@ impl Group {
         &self.record.target
     }
 
+    /// Shows whether this node has its first copy.
+    pub fn first_blocks(&self) -> &FirstBlocks {
+        &self.record.first_blocks
+    }
+
     /// The blocks that a writer had when it heard of this node's removal, if the writer has reported them.
     pub(crate) fn held_at_removal(&self, peer: &PeerId) -> Option<&VersionVector> {
         self.record.review.at_removal.get(peer)
@@ -374,6 +393,7 @@ impl Group {
                 owner => owner.map(Owner::Peer),
             },
             arrival: self.record.arrival.clone(),
+            first_blocks: self.first_blocks().clone(),
             awaits_movers_until: self.roster().charter.awaits_movers_until(),
             ..block_rules(self.roster())
         };
@@ -552,6 +572,9 @@ impl Group {
     pub fn leave(&mut self, kept: &VersionVector, host: &Host<'_>) {
         self.record.phase = Phase::Leaving;
         self.record.target = bounded(kept);
+        if !kept.is_empty() {
+            self.record.first_blocks = FirstBlocks::of(self.target(), &VersionVector::default());
+        }
         self.exchanges.clear();
         self.search = Search::default();
         self.tickets().void_all(host);

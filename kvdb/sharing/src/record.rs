@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crdt::{DatabaseName, VersionVector};
+use kvdb_proto::internal::FirstBlocks;
 use kvdb_proto::internal::admission::InvitationId;
 use kvdb_proto::{Multiaddr, PeerId};
 
@@ -31,6 +32,8 @@ pub(crate) struct Record {
     pub(crate) phase: Phase,
     /// Blocks that the group is known to have, and that this node must fetch. Cleared once this node has them.
     pub(crate) target: VersionVector,
+    /// Shows whether this node has had a first copy since it was last admitted, or returned.
+    pub(crate) first_blocks: FirstBlocks,
     pub(crate) tickets: Vec<StoredTicket>,
     pub(crate) roster: Roster,
     pub(crate) review: CopyReview,
@@ -55,6 +58,7 @@ impl Record {
             generation,
             phase: Phase::Subscribed,
             target: VersionVector::default(),
+            first_blocks: FirstBlocks::default(),
             tickets: Vec::new(),
             roster,
             review: CopyReview::default(),

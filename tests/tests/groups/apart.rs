@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use harness::OldRelease;
+
 use super::*;
 
 #[test]
@@ -29,6 +31,46 @@ fn new_reader_carries_later_writes_even_if_it_was_off_at_the_first() {
         wait_keys(&[&b], "1 2 3");
         ok(&hub, "verify");
     }
+}
+
+#[test]
+fn reader_carries_the_first_write_of_a_writer_that_had_not_heard_of_it() {
+    let [mut a, mut b, mut hub] = peers(["a", "b", "hub"]);
+    form(&[&a, &b]);
+    b.stop();
+    subscribe(&hub, &ok(&a, "share notes --read-only"));
+    a.stop();
+    hub.stop();
+    start(&mut b);
+    ok(&b, "put /1 x");
+    start(&mut hub);
+    wait_keys(&[&hub], "1");
+    b.stop();
+    start(&mut a);
+    wait_keys(&[&a], "1");
+}
+
+#[test]
+#[ignore = "needs the binary of a release"]
+fn upgraded_reader_carries_writes_to_a_writer_of_the_last_release_whose_copy_is_empty() {
+    let mut nodes = named(["a", "b", "hub"]);
+    for node in &mut nodes {
+        node.program = OldRelease::get().program().into();
+        start(node);
+    }
+    let [mut a, mut b, mut hub] = nodes;
+    subscribe(&b, &ok(&a, "share notes"));
+    subscribe(&hub, &ok(&a, "share notes --read-only"));
+    wait_synced(&[&a, &b, &hub]);
+    b.stop();
+    ok(&a, "put /1 x");
+    wait_keys(&[&hub], "1");
+    a.stop();
+    hub.stop();
+    hub.program = program();
+    start(&mut hub);
+    start(&mut b);
+    wait_keys(&[&b], "1");
 }
 
 #[test]

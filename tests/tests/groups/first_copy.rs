@@ -106,6 +106,27 @@ fn subscriber_that_merges_gets_no_deleted_value_and_sends_its_own_as_blocks() {
 }
 
 #[test]
+fn readmitted_subscriber_gets_no_value_that_was_deleted_while_it_was_removed() {
+    for is_off in [false, true] {
+        let [a, mut b] = peers(["a", "b"]);
+        form(&[&a, &b]);
+        ok(&a, "put /kept x --require 2 --deadline 1m");
+        if is_off {
+            b.stop();
+        }
+        ok(&a, "subscribers notes --remove b");
+        delete_password(&a, false);
+        if is_off {
+            start(&mut b);
+        }
+        subscribe(&b, &ok(&a, "share notes"));
+        assert!(!ok(&b, "trash --json").contains("/password"));
+        b.stop();
+        assert!(!on_disk(&b.path("data"), PASSWORD.as_bytes()));
+    }
+}
+
+#[test]
 fn new_edge_replica_gets_no_deleted_value() {
     for is_large in [false, true] {
         let mut member = Node::new(program());

@@ -11,7 +11,7 @@ use crate::limits::MAX_KNOWN_BYTES;
 use crate::peer_status::PeerProgress;
 
 const HEAD: &str = "kvdb-holders 2\n";
-/// The version without early peers, which releases up to 0.8.0 write.
+/// The version of releases up to 0.8.0. It marks no early peers, so those are the peers whose copies were empty.
 const HEAD_1: &str = "kvdb-holders 1\n";
 const EARLY: &str = "early ";
 
@@ -72,11 +72,15 @@ pub fn decode(text: &str) -> Option<PeerProgress> {
         let dots: Option<VersionVector> = words
             .map(|dot| dot.parse::<Dot>().ok().map(|dot| (dot.replica, dot.seq)))
             .collect();
+        let dots = dots?;
+        if body.starts_with(HEAD_1) && dots.is_empty() {
+            progress.early.entry(database).or_default().insert(peer);
+        }
         progress
             .holders
             .entry(database)
             .or_default()
-            .insert(peer, dots?);
+            .insert(peer, dots);
     }
     Some(progress)
 }
@@ -145,9 +149,11 @@ mod tests {
             |body: String| format!("{body}sha256 {}\n", hex::encode(Sha256::digest(&body)));
         let mut progress = PeerProgress::default();
         progress.holders.insert(database, [(peer, vv(&[]))].into());
-        let text = sealed(format!("kvdb-holders 1\n{database} {peer}\n"));
+        let text = sealed(format!("kvdb-holders 2\n{database} {peer}\n"));
         assert_eq!(decode(&text).as_ref(), Some(&progress));
         progress.early.insert(database, [peer].into());
+        let text = sealed(format!("kvdb-holders 1\n{database} {peer}\n"));
+        assert_eq!(decode(&text).as_ref(), Some(&progress));
         let text = sealed(format!(
             "kvdb-holders 2\n{database} {peer}\nearly {database} {peer}\n"
         ));

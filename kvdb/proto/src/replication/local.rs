@@ -98,23 +98,15 @@ impl Local {
         &self.floors
     }
 
-    /// The start of the history: the copy's first block, or else the blocks that it has discarded or got as rows.
-    pub(crate) fn start(&self) -> &VersionVector {
-        if self.first_blocks.is_empty() {
-            &self.floors
-        } else {
-            &self.first_blocks
-        }
-    }
-
-    /// Whether another copy has the start of the history. If that is among the floors, a part of them is enough.
+    /// Whether another copy has the start of this history: this copy's first block or, if that is gone, any block below its floors.
     pub(crate) fn shares_start(&self, theirs: &VersionVector) -> bool {
-        theirs.dominates(self.start())
-            || (self.first_blocks.is_empty()
-                && self
-                    .floors
-                    .iter()
-                    .any(|(writer, _)| theirs.get(&writer) > 0))
+        if self.first_blocks.is_empty() && !self.floors.is_empty() {
+            self.floors
+                .iter()
+                .any(|(writer, _)| theirs.get(&writer) > 0)
+        } else {
+            theirs.dominates(&self.first_blocks)
+        }
     }
 
     /// A point-in-time summary of the replica.

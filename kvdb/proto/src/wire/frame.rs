@@ -5,13 +5,14 @@
 //!
 //! | Kind | Fields |
 //! | --- | --- |
-//! | 0 hello | version (1), features (bits: 1 reads format version 2, 2 offers standby, 4 wants it, 8 reads the frames of `catch_up`, 16 paces acknowledgements, 32 reads `packed` blocks, 64 reads blocks of version 3, 128 reads the frames of `spread` and needs no gossipsub, 256 is retired, with the kinds 41 to 43, 512 takes chosen blocks from their proposal, 1024 takes a rebase in one frame, also beyond the credit), largest frame, credit |
+//! | 0 hello | version (1), features (bits: 1 reads format version 2, 2 offers standby, 4 wants it, 8 reads the frames of `catch_up`, 16 paces acknowledgements, 32 reads `packed` blocks, 64 reads blocks of version 3, 128 reads the frames of `spread` and needs no gossipsub, 256 is retired, with the kinds 41 to 43, 512 takes chosen blocks from their proposal, 1024 takes a rebase in one frame, also beyond the credit, 2048 reads kind 9), largest frame, credit |
 //! | 1 open, 2 close, 7 dropped | none; `close` is echoed unless two cross |
 //! | 3 have | 0 request or 1 response, VV hash, entry count, heads hash, digest (all ones if the sender omits values) |
 //! | 4 have list | `[writer, seq, floor, …]` (up to 2,048 entries), last-part flag |
 //! | 5 blocks | list of 1 to 4,096 blocks in merge order: 64 KiB, one larger block, or the blocks of one rebase |
 //! | 6 ack | bytes consumed in this session, changed durable entries `[writer, seq, …]` |
 //! | 8 error | code (1 version, 2 protocol, 3 limit), up to 512 bytes of text as a byte string |
+//! | 9 first copy | 1 if the sender awaits its first copy, else 0; a subscriber sends it before each have list |
 //! | 16 want | none, or to resume: boot id, view, chunks received, cursor |
 //! | 17 head | next chunk (0 for a different snapshot), head |
 //! | 18 chunk | boot id, view, number from 0, next cursor (empty at the end), chunk hash, chunk (about 256 KiB) |
@@ -142,6 +143,13 @@ pub enum Frame {
         /// Whether this is the last part.
         last: bool,
     },
+    /// A subscriber's statement about its own copy.
+    FirstCopy {
+        /// The database.
+        database: DatabaseId,
+        /// The sender has had no first copy since it was admitted.
+        is_awaited: bool,
+    },
     /// Blocks that the receiver lacks.
     Blocks {
         /// The database.
@@ -259,6 +267,7 @@ messages! { Frame:
         [database, consumed: "consumed bytes", durable: codec::entries(MAX_FRAME_ENTRIES)]
     7 (Self::Dropped(database)) [database]
     8 (Self::Error { code, text }) [code, text: Blob("an error text", MAX_ERROR_TEXT_BYTES)]
+    9 (Self::FirstCopy { database, is_awaited }) [database, is_awaited: "a flag"]
     16 (Self::Snapshot(database, Want(None))) [database]
     16 (Self::Snapshot(database, Want(Some(resume)))) [database, resume]
     17 (Self::Snapshot(database, Head { index, head }))

@@ -135,3 +135,44 @@ fn node_that_has_left_publishes_no_new_address_and_no_relay() {
     assert!(published.contains(&direct) && published.contains(&relay.circuit()));
     assert_eq!(addresses::relays(&roster), []);
 }
+
+#[test]
+fn node_awaits_a_first_copy_after_each_admission_and_return() {
+    let awaits = |world: &World| {
+        let first_blocks = world.group(1).first_blocks();
+        first_blocks.are_awaited_by(&world.nodes[1].merged)
+    };
+    for hears_of_removal in [false, true] {
+        let mut world = World::new(0);
+        world.write(0);
+        world.admit(0, 1, Right::Read);
+        world.restart(1);
+        assert!(awaits(&world));
+        world.settle(&[0, 1]);
+        world.write(0);
+        world.admit(0, 1, Right::Write);
+        assert!(!awaits(&world));
+        world.settle(&[0, 1]);
+        assert!(world.restrict(0, 1, Right::Removed));
+        if hears_of_removal {
+            world.settle(&[0, 1]);
+        }
+        world.write(0);
+        world.admit(0, 1, Right::Write);
+        assert!(awaits(&world));
+        world.settle(&[0, 1]);
+        assert!(!awaits(&world));
+        world.force_leave(1);
+        world.resume(1);
+        assert!(awaits(&world));
+    }
+}
+
+#[test]
+fn node_that_joins_an_empty_group_awaits_no_first_copy() {
+    let mut world = World::new(0);
+    world.admit(0, 1, Right::Read);
+    world.write(0);
+    let first_blocks = world.group(1).first_blocks();
+    assert!(!first_blocks.are_awaited_by(&VersionVector::default()));
+}

@@ -252,6 +252,7 @@ impl SyncMachine {
             floor: floors.get(&replica).min(seq),
         };
         let all: Vec<HaveEntry> = local.vv().iter().map(entry).collect();
+        self.state_first_copy(peer, database);
         let parts = all.len().div_ceil(MAX_FRAME_ENTRIES).max(1);
         for part in 0..parts {
             let entries = all
@@ -300,18 +301,19 @@ impl SyncMachine {
         let is_newcomer = session.sender.first_copy.awaited().is_some();
         let shares_blocks =
             || (theirs.vector.entries.iter()).any(|(writer, _)| local.vv().get(&writer) > 0);
-        let has_copy = theirs.below_floor && shares_blocks();
+        let lacks_floor = theirs.is_below_floor();
+        let has_copy = lacks_floor && shares_blocks();
         let listed = &theirs.vector.entries;
         let is_wanted = wants_all(&self.access, &peer, &session.database, local.vv(), listed);
         (session.lag, session.below_floor) = if is_wanted {
             session.offered.take_if(|it| local.covers(it));
-            let needs_rows = theirs.below_floor || session.offered.is_some();
+            let needs_rows = lacks_floor || session.offered.is_some();
             (Lag::between(local, &theirs.vector), needs_rows)
         } else {
             (Lag::Synced, false)
         };
         session.round.completed = session.round.responded;
-        session.refuses_rows = theirs.below_floor && !session.below_floor;
+        session.refuses_rows = lacks_floor && !session.below_floor;
         let below_floor = session.below_floor;
         let is_synced = session.is_synced();
         session.reported.clone_from(&theirs.vector.entries);
@@ -352,6 +354,7 @@ impl SyncMachine {
             .sessions
             .get(&id)
             .is_some_and(|session| session.below_floor)
+            && !self.waits_for_blocks(id, &theirs.lacked_floors)
         {
             self.below_floor(id);
         }

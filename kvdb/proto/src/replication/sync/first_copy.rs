@@ -1,19 +1,20 @@
 //! Keeps the history from newcomers, because its blocks contain deleted and replaced values.
 //!
-//! **The rule.** A first copy is rows. A peer is a *newcomer* if it lacks the [start](Local::start) of this node's history, and was not
-//! known before that start. A newcomer gets no block. This node reports the withheld blocks as compacted, so a peer of any release fetches
-//! rows, and none can ask for the blocks instead.
+//! **The rule.** A *newcomer*, a peer without a first copy, gets no block. This node reports the withheld blocks as compacted, so a peer of
+//! any release fetches rows.
 //!
-//! The receiver's own blocks, and any that it has from other newcomers, do not include that start. So the decision needs no record of the
-//! newcomer, and is the same after a cut or a restart. Fleet members hold everything, and are never newcomers.
+//! A subscriber knows from its admission whether it is a newcomer, and states that in each round. Any other peer is one if it lacks the
+//! [start](Local::shares_start) of this node's history, and was not known before that start. Fleet members hold everything, and are never
+//! newcomers.
 
 use std::collections::BTreeSet;
 
 use crdt::internal::Flaw;
 use crdt::{DatabaseId, VersionVector};
 
+use super::peer::READS_FIRST_COPY;
 use super::session::Session;
-use super::{Local, PeerId, Progress, SessionId, SyncMachine};
+use super::{Frame, Local, PeerId, Progress, SessionId, SyncMachine};
 use crate::access::{Access, LocalRole};
 
 /// Whether a session's peer has its first copy.
@@ -22,7 +23,7 @@ pub(super) enum FirstCopy {
     /// The peer's version vector has not arrived.
     #[default]
     Unknown,
-    /// The peer is a newcomer, and gets no block until it has these.
+    /// The peer is a newcomer, and gets no block until it has these, which are all that this node had when they met.
     Awaited(VersionVector),
     Present,
 }
@@ -38,6 +39,20 @@ impl FirstCopy {
 }
 
 impl SyncMachine {
+    /// States whether this node awaits its first copy, if it is a subscriber.
+    pub(super) fn state_first_copy(&mut self, peer: PeerId, database: DatabaseId) {
+        if let Some(group) = self.access.rules.groups.shared.get(&database)
+            && let Some(local) = self.locals.get(&database)
+            && (self.peers.get(&peer)).is_some_and(|it| it.shares(READS_FIRST_COPY))
+        {
+            let frame = Frame::FirstCopy {
+                database,
+                is_awaited: group.first_blocks.are_awaited_by(local.vv()),
+            };
+            self.send(peer, frame);
+        }
+    }
+
     /// Applies the rule to the peer's version vector. Returns whether the peer has just turned out to be a newcomer.
     pub(super) fn review_first_copy(&mut self, id: SessionId, theirs: &VersionVector) -> bool {
         let Some(session) = self.sessions.get(&id) else {
@@ -46,46 +61,44 @@ impl SyncMachine {
         let Some(local) = self.locals.get(&session.database) else {
             return false;
         };
+        let is_newcomer = self.is_newcomer(session, local, theirs);
         let next = match &session.sender.first_copy {
-            FirstCopy::Unknown if self.is_newcomer(session, local, theirs) => {
-                FirstCopy::Awaited(self.first_rows(&session.database, local).clone())
+            FirstCopy::Unknown if is_newcomer && !theirs.dominates(local.vv()) => {
+                FirstCopy::Awaited(local.vv().clone())
             }
-            FirstCopy::Awaited(blocks) if !theirs.dominates(blocks) => return false,
+            // The rows of a peer that is behind do not open the history, as long as this node can supply the rest.
+            FirstCopy::Awaited(blocks)
+                if !theirs.dominates(blocks)
+                    && (is_newcomer || self.supplies_rows(&session.database)) =>
+            {
+                return false;
+            }
             _ => FirstCopy::Present,
         };
-        let is_newcomer = next != FirstCopy::Present;
+        let is_awaited = next != FirstCopy::Present;
         if let Some(session) = self.sessions.get_mut(&id) {
             session.sender.first_copy = next;
         }
-        is_newcomer
+        is_awaited
     }
 
     fn is_newcomer(&self, session: &Session, local: &Local, theirs: &VersionVector) -> bool {
         let Session { peer, database, .. } = session;
         let is_early = (self.early.get(database)).is_some_and(|peers| peers.contains(peer));
-        // A copy that was merged into a group is younger there than the blocks that the group had then.
-        let group = self.access.rules.groups.shared.get(database);
-        let arrival = group.and_then(|it| it.arrival.as_deref());
-        let has_groups_copy = arrival.is_some_and(|it| !it.is_empty() && theirs.dominates(it));
-        self.catch_up.options.is_some()
+        let inferred = !(local.shares_start(theirs) || is_early);
+        session.awaits_first_copy.unwrap_or(inferred)
+            && self.catch_up.options.is_some()
             && *self.access.of(peer) != Access::Member
-            && !(local.shares_start(theirs) || is_early || has_groups_copy)
             && !Flaw::FirstCopyIsBlocks.is_active()
     }
 
-    /// The blocks that a newcomer must get as rows: all of them, so that the rows of a peer that is behind do not open the history. If this
-    /// node cannot supply them, any first copy must do, since no other node may have its latest blocks.
-    fn first_rows<'a>(&self, database: &DatabaseId, local: &'a Local) -> &'a VersionVector {
+    /// Whether peers accept this node's rows as a first copy.
+    fn supplies_rows(&self, database: &DatabaseId) -> bool {
         let group = self.access.rules.groups.shared.get(database);
-        let supplies_rows = group.is_none_or(|it| it.writers.contains(&self.me))
+        group.is_none_or(|it| it.writers.contains(&self.me))
             && self.access.own_scope(database).is_none()
             && self.access.omits(database).is_none()
-            && !self.access.is_read_only();
-        if supplies_rows {
-            local.vv()
-        } else {
-            local.start()
-        }
+            && !self.access.is_read_only()
     }
 
     /// Runs before progress is applied. If that brings an empty copy its first blocks, records the *early* peers: those that have joined
@@ -111,8 +124,8 @@ impl SyncMachine {
         }
     }
 
-    /// Handles a peer's acknowledgement. An early peer that has its copy is a newcomer if it ever loses that. A newcomer that has got its
-    /// copy elsewhere needs a round, after which it gets blocks.
+    /// Handles a peer's acknowledgement. An early peer that has its copy is a newcomer if it ever loses that. A newcomer that may have
+    /// got its copy elsewhere needs a round, after which it gets blocks.
     pub(super) fn first_copy_acknowledged(&mut self, id: SessionId) {
         let Some(session) = self.sessions.get(&id) else {
             return;
@@ -126,7 +139,9 @@ impl SyncMachine {
         {
             self.early.remove(&database);
         }
-        if (session.sender.first_copy.awaited()).is_some_and(|it| durable.dominates(it)) {
+        if let Some(blocks) = session.sender.first_copy.awaited()
+            && (durable.dominates(blocks) || !(durable.is_empty() || self.supplies_rows(&database)))
+        {
             self.schedule_round(id, self.now);
         }
     }

@@ -39,6 +39,7 @@ const READS_LINKS: u64 = 64;
 pub(super) const SPREADS: u64 = 128;
 pub(super) const READS_CHOSEN: u64 = 512;
 pub(super) const TAKES_WHOLE_REBASES: u64 = 1024;
+pub(super) const READS_FIRST_COPY: u64 = 2048;
 
 /// The stream with one peer.
 #[derive(Debug, Default)]
@@ -79,7 +80,7 @@ impl Peer {
         self.shares(FETCHES_ROWS)
     }
 
-    fn shares(&self, feature: u64) -> bool {
+    pub(super) fn shares(&self, feature: u64) -> bool {
         (self.hello).is_some_and(|it| it.features & self.features & feature != 0)
     }
 
@@ -138,8 +139,9 @@ impl SyncMachine {
         let standalone = if self.spreads_blocks() { SPREADS } else { 0 };
         // A rebase that a link cannot carry in one frame falls back on the frames of a catch-up.
         let rebases = if rows == 0 { 0 } else { TAKES_WHOLE_REBASES };
-        let features =
-            READS_FORMAT_2 | READS_LINKS | standby | rows | metered | standalone | rebases;
+        let first_copies = if rows == 0 { 0 } else { READS_FIRST_COPY };
+        let optional = standby | rows | metered | standalone | rebases | first_copies;
+        let features = READS_FORMAT_2 | READS_LINKS | optional;
         self.last_stream.0 += 1;
         let peer = Peer {
             stream: self.last_stream,
@@ -249,6 +251,16 @@ impl SyncMachine {
             } => {
                 if let Some(id) = self.target(from, database) {
                     self.have_list(id, &entries, last);
+                }
+            }
+            Frame::FirstCopy {
+                database,
+                is_awaited,
+            } => {
+                if let Some(id) = self.target(from, database)
+                    && let Some(session) = self.sessions.get_mut(&id)
+                {
+                    session.awaits_first_copy = Some(is_awaited);
                 }
             }
             Frame::Ack {

@@ -86,8 +86,8 @@ pub(super) enum Request {
 #[derive(Debug, Default)]
 pub(super) struct IncomingList {
     pub(super) vector: PeerVector,
-    /// This node needs history that the peer has compacted.
-    pub(super) below_floor: bool,
+    /// For each writer, the peer's floor if this node is below it.
+    pub(super) lacked_floors: VersionVector,
     last: Option<ReplicaId>,
 }
 
@@ -97,9 +97,16 @@ impl IncomingList {
         if self.last.replace(entry.replica) >= Some(entry.replica) {
             return false;
         }
-        self.below_floor |= local.vv().get(&entry.replica) < entry.floor;
+        if local.vv().get(&entry.replica) < entry.floor {
+            raise_bounded(&mut self.lacked_floors, entry.replica, entry.floor, local);
+        }
         self.vector.raise(entry.replica, entry.seq, local);
         true
+    }
+
+    /// Whether this node needs history that the peer has compacted.
+    pub(super) fn is_below_floor(&self) -> bool {
+        !self.lacked_floors.is_empty()
     }
 }
 

@@ -66,6 +66,10 @@ pub(super) struct Session {
     pub(super) offered: Option<Dot>,
     /// When the peer first offered rows.
     pub(super) offered_at: Option<Moment>,
+    /// When a round first showed that this node is below the peer's floor.
+    pub(super) below_floor_at: Option<Moment>,
+    /// Whether the peer awaits its first copy; `None` unless it has stated that.
+    pub(super) awaits_first_copy: Option<bool>,
     /// The blocks that the peer has acknowledged as durable.
     pub(super) durable: PeerVector,
     /// The last block of the latest chosen proposal that the peer is known to have on disk.
@@ -105,6 +109,8 @@ impl Session {
             requested_feed: Feed::All,
             offered: None,
             offered_at: None,
+            below_floor_at: None,
+            awaits_first_copy: None,
             durable: PeerVector::default(),
             chosen: None,
             proposed: None,

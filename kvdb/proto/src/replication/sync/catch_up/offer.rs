@@ -6,11 +6,13 @@
 //! writer has connected in time, because a writer's rows may make the blocks unnecessary. A newcomer gets no offer, since it must not
 //! decline; see `first_copy`.
 //!
+//! A read-only subscriber can forward only blocks. So once it has a copy, it fetches no rows for blocks that a connected writer still has.
+//!
 //! A standalone node also fetches rows if its store keeps refusing blocks: on a full disk, deletes wait behind the refused puts.
 
 use std::collections::BTreeMap;
 
-use crdt::{DatabaseId, Dot};
+use crdt::{DatabaseId, Dot, VersionVector};
 
 use super::super::session::Session;
 use super::{Action, CatchUpFrame, SessionId, SyncMachine};
@@ -22,7 +24,7 @@ use crate::replication::{Moment, PeerReplica};
 /// How often a link must be cut during one block before rows are offered. A single cut is more likely a restart than a link that cannot
 /// carry the block.
 const MAX_CUTS: u8 = 2;
-/// How long a read-only subscriber's offer waits for a session with a writer, because a new subscriber's sessions begin in any order.
+/// How long a subscriber waits for sessions with writers before it chooses between rows and blocks, because sessions begin in any order.
 const WRITER_WAIT: Moment = Moment::from_secs(2);
 
 /// The large block that was in flight when the last sessions ended, and how many sessions ended that way.
@@ -130,6 +132,46 @@ impl SyncMachine {
             && !is_writer(peer)
             && !self.catch_up.declining.contains(database)
             && (awaits_writer || writers.iter().any(|it| !it.is_synced()))
+    }
+
+    /// Whether this node is a read-only subscriber that may still get the blocks below a peer's floors from another writer. If so, it
+    /// schedules a round, which repeats the decision.
+    pub(in super::super) fn waits_for_blocks(
+        &mut self,
+        id: SessionId,
+        floors: &VersionVector,
+    ) -> bool {
+        let Some(session) = self.sessions.get_mut(&id) else {
+            return false;
+        };
+        let database = session.database;
+        let group = self.access.rules.groups.shared.get(&database);
+        let Some((group, local)) = group.zip(self.locals.get(&database)) else {
+            return false;
+        };
+        if floors.is_empty()
+            || group.writers.contains(&self.me)
+            || group.first_blocks.are_awaited_by(local.vv())
+        {
+            return false;
+        }
+        let peer = session.peer;
+        let is_early = self.now < *session.below_floor_at.get_or_insert(self.now) + WRITER_WAIT;
+        let may_send_blocks = |writer: &_| {
+            let session = self.session_id(writer, &database);
+            match session.and_then(|id| self.sessions.get(&id)) {
+                Some(session) if session.sender.knows_peer() => {
+                    !session.below_floor && session.reported.dominates(floors)
+                }
+                _ => is_early,
+            }
+        };
+        let writers = group.peers.intersection(&group.writers);
+        let waits = writers.filter(|it| **it != peer).any(may_send_blocks);
+        if waits {
+            self.schedule_round(id, self.now + WRITER_WAIT);
+        }
+        waits
     }
 
     pub(super) fn rows_offered(&mut self, id: SessionId, dot: Dot) {

@@ -3,7 +3,7 @@
 use super::*;
 use crate::access::LocalRole;
 use crate::access::edge::Scope;
-use crate::access::groups::Subscribers;
+use crate::access::groups::{FirstBlocks, Subscribers};
 use crate::limits::replication::{MAX_VIEWS_PER_DATABASE, NEW_HOLDER_BYTES};
 
 const PASSWORD: &[u8] = b"correct horse";
@@ -34,10 +34,23 @@ impl World {
         let id = |n: &usize| self.nodes[*n].id;
         let others = writers.iter().chain(readers).filter(|it| **it != n);
         let streams = self.nodes[n].machine.peers.iter();
+        let earlier = self.nodes[n].machine.access.rules.groups.shared.get(&db);
         let subscribers = Subscribers {
             peers: others.map(id).collect(),
             writers: writers.iter().map(id).collect(),
             exchanged: streams.map(|(peer, it)| (*peer, it.stream)).collect(),
+            first_blocks: earlier
+                .map(|it| it.first_blocks.clone())
+                .unwrap_or_default(),
+            ..Subscribers::default()
+        };
+        self.change_access(n, |policy| policy.rules.groups.share(db, subscribers));
+    }
+
+    /// Records that node 0 has admitted a node.
+    fn admit(&mut self, n: usize, db: DatabaseId) {
+        let subscribers = Subscribers {
+            first_blocks: FirstBlocks::of(&self.nodes[0].vv(&db), &self.nodes[n].vv(&db)),
             ..Subscribers::default()
         };
         self.change_access(n, |policy| policy.rules.groups.share(db, subscribers));
@@ -275,37 +288,73 @@ fn reader_that_was_off_at_the_first_write_carries_it_to_a_writer_that_it_has_nev
 }
 
 #[test]
-fn readmitted_subscriber_is_a_newcomer() {
-    let (mut world, db) = opened(World::of(2));
-    world.set_group(0, db, &[0, 1], &[]);
-    world.put(0, db, "/first", 10);
+fn reader_that_joined_an_empty_group_carries_the_first_write_of_a_writer_that_had_not_heard_of_it()
+{
+    let (mut world, db) = opened(World::of(3));
+    world.set_group(1, db, &[0, 1], &[]);
+    world.admit(2, db);
+    world.put(1, db, "/first", 10);
     while world.step() {}
-    world.set_group(0, db, &[0], &[]);
+    for writer in [1, 0] {
+        world.connect_group([writer, 2], db, &[0, 1], &[2]);
+        world.settle();
+        world.disconnect(writer, 2);
+    }
+    world.assert_equal(&db);
+}
+
+#[test]
+fn readmitted_subscriber_that_kept_its_copy_gets_rows_and_no_blocks_from_a_reader() {
+    const WRITERS: &[usize] = &[0, 1];
+    let (mut world, db) = opened(World::of(3));
+    world.share_first_block(db);
+    world.connect_group([0, 2], db, WRITERS, &[2]);
     world.put_and_delete_password(0, db);
-    world.connect_group([0, 1], db, &[0, 1], &[]);
+    world.settle();
+    world.admit(1, db);
+    world.connect_group([1, 2], db, WRITERS, &[2]);
+    world.pass(MINUTE);
+    world.connect_group([0, 1], db, WRITERS, &[2]);
     world.settle();
     world.assert_equal(&db);
     assert!(!world.got_password(1));
 }
 
 #[test]
-fn founder_gets_blocks_from_a_subscriber_that_wrote_before_its_first_copy_or_merged() {
-    for merges in [false, true] {
-        let (mut world, db) = with_password(World::of(2));
-        if !merges {
-            world.set_group(1, db, &[0, 1], &[]);
-        }
-        world.put(1, db, "/own", 10);
-        while world.step() {}
-        world.connect_group([0, 1], db, &[0, 1], &[]);
-        let arrival = merges.then(|| Arc::new(world.nodes[0].vv(&db)));
-        world.change_access(1, |policy| {
-            policy.rules.groups.shared.get_mut(&db).unwrap().arrival = arrival;
-        });
+fn founder_gets_blocks_from_a_subscriber_that_wrote_before_its_first_copy() {
+    let (mut world, db) = with_password(World::of(2));
+    world.put(1, db, "/own", 10);
+    while world.step() {}
+    world.admit(1, db);
+    world.connect_group([0, 1], db, &[0, 1], &[]);
+    world.settle();
+    world.assert_equal(&db);
+    assert_eq!([world.nodes[0].begun, world.nodes[1].begun], [0, 1]);
+    assert!(!world.got_password(1));
+}
+
+#[test]
+fn reader_takes_a_newer_writers_rows_only_if_no_writer_has_the_blocks() {
+    const WRITERS: &[usize] = &[0, 1];
+    for is_founder_on in [true, false] {
+        let (mut world, db) = opened(World::of(3));
+        world.connect_group([0, 2], db, &[0], &[2]);
+        world.put(0, db, "/first", 10);
         world.settle();
+        world.disconnect(0, 2);
+        world.put(0, db, "/missed", 10);
+        while world.step() {}
+        world.admit(1, db);
+        world.connect_group([0, 1], db, WRITERS, &[2]);
+        world.settle();
+        world.connect_group([1, 2], db, WRITERS, &[2]);
+        world.pass(Duration::from_secs(1));
+        if is_founder_on {
+            world.connect_group([0, 2], db, WRITERS, &[2]);
+        }
+        world.pass(Duration::from_secs(5));
         world.assert_equal(&db);
-        assert_eq!([world.nodes[0].begun, world.nodes[1].begun], [0, 1]);
-        assert!(!world.got_password(1));
+        assert_eq!(world.nodes[2].begun, usize::from(!is_founder_on));
     }
 }
 
@@ -318,6 +367,7 @@ fn newcomer_waits_for_a_writer_and_then_gets_a_readers_later_blocks() {
     world.settle();
     assert!(world.got_password(1));
     world.disconnect(0, 1);
+    world.admit(2, db);
     world.connect_group([1, 2], db, WRITERS, &[1]);
     world.pass(10 * MINUTE);
     assert!(world.nodes[2].vv(&db).is_empty());
