@@ -54,17 +54,30 @@ impl World {
         if self.view().members.contains(&node) || !self.joined.insert(CopyId { node, database }) {
             return;
         }
-        let is_current = |id: &NodeId| {
-            self.configuration(*id)
-                .is_some_and(|it| it.catch_up.is_some())
-        };
-        let senders: Vec<NodeId> = (0..self.nodes.len()).filter(is_current).collect();
+        let all: Vec<NodeId> = (0..self.nodes.len()).collect();
+        self.observe_newcomer(node, database, &all);
+    }
+
+    /// Tells the checkers that a node must get its first copy as rows from those of `senders` that run the current release.
+    pub(crate) fn observe_newcomer(
+        &mut self,
+        node: NodeId,
+        database: DatabaseId,
+        senders: &[NodeId],
+    ) {
+        let mut senders = senders.to_vec();
+        senders.retain(|id| self.is_current_release(*id));
         self.observe(&Observation::Joined {
             node,
             database,
             public_key: self.view().public_key(node),
             senders: &senders,
         });
+    }
+
+    pub(crate) fn is_current_release(&self, id: NodeId) -> bool {
+        self.configuration(id)
+            .is_some_and(|it| it.catch_up.is_some())
     }
 
     pub(crate) fn catch_up_event(&mut self, id: NodeId, event: Event, epoch: Option<Epoch>) {

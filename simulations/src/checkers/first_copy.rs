@@ -1,6 +1,6 @@
 //! A first copy is rows: no node that joins gets a block with a value that was dead at its sender when it joined.
 //!
-//! The check ends for a node once it has a block of another author, because any block may follow its first copy.
+//! The check ends for a node once it has gained a block of another author, because any block may follow its first copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,6 +15,8 @@ use crate::observe::{NodeId, Observation};
 #[derive(Debug)]
 struct Newcomer {
     public_key: [u8; 32],
+    /// The blocks that it had when it joined.
+    earlier: BTreeSet<Dot>,
     /// For each sender, the blocks of the values that it had deleted or replaced when this node joined.
     dead: BTreeMap<NodeId, BTreeSet<Dot>>,
 }
@@ -22,6 +24,7 @@ struct Newcomer {
 #[derive(Debug, Default)]
 pub(super) struct FirstCopy {
     newcomers: BTreeMap<CopyId, Newcomer>,
+    joined: BTreeSet<CopyId>,
     /// The nodes that have joined after a value had died.
     late_joins: u64,
 }
@@ -40,7 +43,8 @@ impl FirstCopy {
             return;
         };
         let dots = model.copy(id.node, id.database).order.iter();
-        let mut blocks = dots.filter_map(|dot| model.blocks.get(&(id.database, *dot)));
+        let gained = dots.filter(|dot| !newcomer.earlier.contains(dot));
+        let mut blocks = gained.filter_map(|dot| model.blocks.get(&(id.database, *dot)));
         if blocks.any(|block| block.author().public_key != newcomer.public_key) {
             self.newcomers.remove(&id);
         }
@@ -71,10 +75,19 @@ impl Check for FirstCopy {
                     (*sender != node && !dots.is_empty()).then_some((*sender, dots))
                 };
                 let dead: BTreeMap<_, _> = senders.iter().filter_map(dead_at).collect();
+                let id = CopyId::new(node, database);
+                let is_readmitted = !self.joined.insert(id);
+                self.newcomers.remove(&id);
                 if !dead.is_empty() {
-                    let id = CopyId::new(node, database);
                     self.late_joins += 1;
-                    self.newcomers.insert(id, Newcomer { public_key, dead });
+                    let kept = model.copy(node, database).order.iter().copied();
+                    let earlier = kept.filter(|_| is_readmitted).collect();
+                    let newcomer = Newcomer {
+                        public_key,
+                        earlier,
+                        dead,
+                    };
+                    self.newcomers.insert(id, newcomer);
                     self.end_if_copied(id, model);
                 }
             }

@@ -9,6 +9,7 @@ use kvdb_sharing::{
     Charter, ExtraBlocks, Founding, Group, GroupError, GroupId, Host, Ticket, TicketAdmission,
 };
 
+use crate::ids::CopyId;
 use crate::observe::NodeId;
 use crate::world::World;
 
@@ -191,12 +192,32 @@ impl World {
     /// Runs before a node enters a group that has the blocks `target`.
     pub(super) fn arrive(&mut self, id: NodeId, target: &VersionVector) {
         self.forget_purges(id);
+        self.observe_admission(id, target, &[]);
         let has_more = !target.dominates(&self.shared_blocks(id));
         let arrivals = &mut self.groups.moves.arrivals;
         arrivals.remove(&id);
         if has_more && !target.is_empty() && !self.groups.node(id).is_rogue {
             self.groups.moves.arrivals.insert(id, target.clone());
         }
+    }
+
+    /// Updates the check of first copies. A node that lacks none of its admitter's blocks, `target`, has its first copy. Any other is a
+    /// newcomer again for the nodes that have removed it.
+    pub(super) fn observe_admission(
+        &mut self,
+        id: NodeId,
+        target: &VersionVector,
+        removers: &[NodeId],
+    ) -> Option<()> {
+        let database = self.shared()?;
+        if self.shared_blocks(id).dominates(target) {
+            self.joined.insert(CopyId::new(id, database));
+            self.observe_newcomer(id, database, &[]);
+        } else if !removers.is_empty() && self.is_current_release(id) {
+            self.observe_newcomer(id, database, removers);
+            self.count("group_readmitted_behind");
+        }
+        Some(())
     }
 
     /// Runs when a node plans to purge its trash.

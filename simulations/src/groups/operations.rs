@@ -350,6 +350,11 @@ impl World {
         } = self.random.pick(&Redeemer::all(ticket, &me))?.clone();
         let writer = self.node_of(&by)?;
         let before = self.groups.group(writer)?.roster().clone();
+        let has_removed = |node: &NodeId| {
+            let group = self.groups.group(*node).filter(|it| it.is_of(ticket));
+            group.is_some_and(|it| it.roster().right(&me) == Some(Right::Removed))
+        };
+        let removers: Vec<NodeId> = (0..self.nodes.len()).filter(has_removed).collect();
         let response = self.ask_group(id, writer, &request)?;
         let Response::Admitted(roster, target) = response else {
             return Some("group_ticket_refused");
@@ -376,6 +381,7 @@ impl World {
         if !is_member {
             self.arrive(id, &target);
         }
+        let admitted_with = target.clone();
         self.update_group(id, |group, host| {
             let admission = TicketAdmission { by, roster, target };
             let group =
@@ -385,6 +391,9 @@ impl World {
             }
             Some(())
         })??;
+        if removers.contains(&writer) {
+            self.observe_admission(id, &admitted_with, &removers);
+        }
         self.open_shared(id);
         Some("group_subscribed")
     }

@@ -23,6 +23,8 @@ const HUB: NodeId = 2;
 enum Joining {
     /// The reader is then off at the first write.
     Empty,
+    /// The first write is then made by the writer that has not heard of the reader.
+    Unannounced,
     InSync,
     /// One writer lacks a write that the reader gets as a row.
     Apart,
@@ -33,10 +35,18 @@ fn put(bytes: usize) -> Action {
 }
 
 pub(super) fn draw(story: &mut Story, random: &mut Random) {
-    let all = [Joining::Empty, Joining::InSync, Joining::Apart];
+    let all = [
+        Joining::Empty,
+        Joining::Unannounced,
+        Joining::InSync,
+        Joining::Apart,
+    ];
     let joining = random.pick(&all).copied().unwrap_or(Joining::InSync);
     story.admit(BEHIND, Right::Write);
     story.gather(2);
+    if joining == Joining::Unannounced {
+        return carry_first_write(story);
+    }
     if joining != Joining::Empty {
         write_history(story, random);
     }
@@ -73,6 +83,20 @@ pub(super) fn draw(story: &mut Story, random: &mut Random) {
     story.until(CARRIES, "the returning writer stays behind", |world| {
         world.has_blocks_of(BEHIND, AHEAD)
     });
+    story.then(|world| world.count("group_hub_carried"));
+}
+
+fn carry_first_write(story: &mut Story) {
+    story.admit(HUB, Right::Read);
+    story.wait(Time::secs(1));
+    story.meet(&[]);
+    story.write(BEHIND, "/first", put(100));
+    for [behind, ahead] in [[HUB, BEHIND], [AHEAD, HUB]] {
+        story.meet(&[[behind, ahead]]);
+        story.until(CARRIES, "the first write does not arrive", move |world| {
+            world.has_blocks_of(behind, ahead)
+        });
+    }
     story.then(|world| world.count("group_hub_carried"));
 }
 
