@@ -39,9 +39,7 @@ impl World {
             peers: others.map(id).collect(),
             writers: writers.iter().map(id).collect(),
             exchanged: streams.map(|(peer, it)| (*peer, it.stream)).collect(),
-            first_blocks: earlier
-                .map(|it| it.first_blocks.clone())
-                .unwrap_or_default(),
+            first_blocks: earlier.map_or_default(|it| it.first_blocks.clone()),
             ..Subscribers::default()
         };
         self.change_access(n, |policy| policy.rules.groups.share(db, subscribers));
