@@ -108,6 +108,7 @@ func Merge() Option { return Option{name: "merge", value: "true"} }
 
 // Force makes [Client.Unsubscribe] remove the copy even if no connected writer has all its writes, or the server is the owner.
 // It makes [Client.DeleteUploads] include the uploads of other nodes, which destroys a version that is still arriving.
+// It makes an undo discard the replaced values if the trash cannot hold them.
 func Force() Option { return Option{name: "force", value: "true"} }
 
 // Share returns a secret ticket, with which one node can subscribe to this database within the [TTL], or a day. The server must

@@ -17,19 +17,19 @@ type LostValue struct {
 	Value []byte
 	// Loss is "deleted", "replaced", or "expiring" if a touch gave the value an expiry.
 	Loss string
-	// Lost is when the server lost it, by its own clock.
-	Lost time.Time
+	// Written is when it was written, by its writer's clock. Lost is when the server lost it, by its own clock.
+	Written, Lost time.Time
 	// Remover is the peer id of the node that removed it. It and RemoverName are empty if the server does not know them.
 	Remover, RemoverName string
-	// Change is the id of the write that removed it, which all values of one batch share. Among the ids of one server, the
-	// greater string is the later change.
+	// Change is the id of the write that removed it, which all values of one batch or prefix deletion share. Among the
+	// ids of one server, the greater string is the later change.
 	Change string
 }
 
 // SkippedKey is a key that an undo did not restore.
 type SkippedKey struct {
 	Key string `json:"key"`
-	// Reason is "has_value", "changed" (during the undo) or "value_missing".
+	// Reason is "has_value", "changed" (during the undo), "value_missing" or "too_new".
 	Reason string `json:"reason"`
 }
 
@@ -43,9 +43,11 @@ type Undone struct {
 	OtherValues []string `json:"other_values"`
 	// Incomplete says that the trash may lack losses of that time, so keys may be missing or have older values.
 	Incomplete bool `json:"incomplete"`
+	// WouldRestore lists, with [DryRun], the values that would return, without their bytes.
+	WouldRestore []LostValue `json:"-"`
 }
 
-// Since makes an undo take each key's first loss since this time, instead of its last loss.
+// Since makes an undo cover only the losses since this time. With [Overwrite], each key gets its latest value from before it.
 func Since(start time.Time) Option {
 	return Option{name: "since", value: strconv.FormatInt(max(start.UnixMilli(), 0), 10)}
 }
@@ -59,6 +61,9 @@ func Change(id string) Option { return Option{name: "change", value: id} }
 
 // Overwrite makes an undo also replace the value that a key has now.
 func Overwrite() Option { return Option{name: "overwrite", value: "true"} }
+
+// DryRun makes an undo write nothing, and list the values that would return.
+func DryRun() Option { return Option{name: "dry_run", value: "true"} }
 
 // Trash yields the values that the server has lost below a prefix, or with [Exact] at that one key, in key order.
 // Like the other calls of the trash, it needs a client with one server, and the scope admin. An undo also needs write.
@@ -114,16 +119,18 @@ func (r *lostRecord) UnmarshalJSON(text []byte) error {
 		Loss, Remover, Change string
 		RemoverName           string `json:"remover_name"`
 		LostMS                int64  `json:"lost_ms"`
+		WrittenMS             int64  `json:"written_ms"`
 	}
 	err := json.Unmarshal(text, &fields)
 	r.Key, r.Dot, r.Value = stored.Key, stored.Dot, stored.Value
 	r.Loss, r.Lost, r.Remover, r.RemoverName = fields.Loss, time.UnixMilli(fields.LostMS), fields.Remover, fields.RemoverName
 	r.Change = fields.Change
+	r.Written = time.UnixMilli(fields.WrittenMS)
 	return err
 }
 
 // Undo puts back the last value that a key has lost. If the key has a value now, it is skipped.
-// It takes [Overwrite], [Since], [Within], [Change] and [Durability].
+// It takes [Overwrite], [Force], [DryRun], [Since], [Within], [Change] and [Durability].
 func (c *Client) Undo(ctx context.Context, key string, options ...Option) (Undone, error) {
 	return c.undo(ctx, "key", key, options)
 }
@@ -136,7 +143,7 @@ func (c *Client) UndoPrefix(ctx context.Context, prefix string, options ...Optio
 
 func (c *Client) undo(ctx context.Context, parameter, path string, options []Option) (Undone, error) {
 	undone := Undone{Skipped: []SkippedKey{}, OtherValues: []string{}}
-	params, err := collect(options, "since within_ms change overwrite durability")
+	params, err := collect(options, "since within_ms change overwrite force dry_run durability")
 	if err != nil {
 		return undone, err
 	}
@@ -148,7 +155,8 @@ func (c *Client) undo(ctx context.Context, parameter, path string, options []Opt
 	for {
 		var page struct {
 			Undone
-			Next string
+			Listed []lostRecord `json:"would_restore"`
+			Next   string
 		}
 		request := post("undo", params, nil)
 		request.effect, request.repeat = "some keys may have been restored", unlessWritten
@@ -165,6 +173,9 @@ func (c *Client) undo(ctx context.Context, parameter, path string, options []Opt
 		undone.Unchanged += page.Unchanged
 		undone.Skipped = append(undone.Skipped, page.Skipped...)
 		undone.OtherValues = append(undone.OtherValues, page.OtherValues...)
+		for _, entry := range page.Listed {
+			undone.WouldRestore = append(undone.WouldRestore, entry.LostValue)
+		}
 		undone.Incomplete = undone.Incomplete || page.Incomplete
 		if page.Next == "" {
 			return undone, nil

@@ -1141,6 +1141,9 @@ def test_lost_values_are_listed_restored_and_erased(users: list[User], cluster: 
         # More than one page.
         values = {f"/n/{number:04}": b"\xff" * (number % 3) for number in range(1100)}
         laptop("batch", ops=[put_op(key, value) for key, value in values.items()])
+        laptop("put", "/synced", b"", durability="require(2)")
+        time.sleep(0.01)
+        before_ms = int(time.time() * 1000)
         laptop("delete_prefix", "/n")
         laptop("put", "/n/0001", b"new", durability="require(2)")
         lost = phone("trash", "/n")
@@ -1148,13 +1151,17 @@ def test_lost_values_are_listed_restored_and_erased(users: list[User], cluster: 
         assert {(entry["loss"], entry["remover_name"]) for entry in lost} == {("deleted", "laptop")}
         assert phone("trash", "/n/0002", exact=True) == lost[2:3]
         nothing = {"restored": 0, "unchanged": 0, "skipped": [], "other_values": [], "incomplete": False}
+        nothing["would_restore"] = []
+        listed = phone("undo_prefix", "/n", change=lost[0]["change"], dry_run=True)["would_restore"]
+        assert [entry["key"] for entry in listed] == [key for key in values if key != "/n/0001"]
+        assert before_ms - HOUR_MS < listed[-1]["written_ms"] < before_ms
         assert phone("undo_prefix", "/n", since_ms=int(time.time() * 1000) + HOUR_MS) == nothing
         assert phone("undo", "/n/0002") == nothing | {"restored": 1}
         skipped = [{"key": "/n/0001", "reason": "has_value"}]
         counts = {"restored": 1098, "unchanged": 1, "skipped": skipped}
         assert phone("undo_prefix", "/n", within_ms=HOUR_MS) == nothing | counts
-        assert phone("undo", "/n/0001", since_ms=1000, overwrite=True)["restored"] == 1
-        assert phone("undo_prefix", "/n", within_ms=HOUR_MS)["other_values"] == ["/n/0001"]
+        assert phone("undo", "/n/0001", since_ms=before_ms, overwrite=True, force=True)["restored"] == 1
+        assert phone("undo_prefix", "/n", since_ms=before_ms, overwrite=True)["other_values"] == ["/n/0001"]
         assert {entry["key"]: entry["value"] for entry in phone("list", "/n")} == values
         assert phone("empty_trash") == 1101
         assert phone("trash", "/") == []

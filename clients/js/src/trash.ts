@@ -13,12 +13,14 @@ export interface LostValue {
   dot: string;
   /** `expiring` if a touch gave the value an expiry. */
   loss: "deleted" | "replaced" | "expiring";
+  /** When it was written, in Unix time by its writer's clock. */
+  writtenMs: number;
   /** When the server lost it, in Unix time by its own clock. */
   lostMs: number;
   /** The peer id of the node that removed it, if the server knows that. */
   remover: string | null;
   removerName: string | null;
-  /** The id of the write that removed it, which all values of one batch share. On one server, a greater id is later. */
+  /** The id of the batch or prefix deletion that removed it. On one server, a greater id is later. */
   change: string;
 }
 
@@ -28,12 +30,16 @@ export interface TrashOptions extends Cancellable {
 }
 
 export interface UndoOptions extends Cancellable {
-  /** Restore the first value that was lost since this time, or within this many milliseconds. */
+  /** Cover the losses since this time, or within this many milliseconds. */
   since?: Date | number;
   /** In place of `since`: restore exactly what this write removed, up to 1,000 keys or 1 MiB in each atomic batch. */
   change?: string;
-  /** Also restore a key that has a value now. */
+  /** Also restore a key that has a value now. With `since`, each key gets its latest value from before that time. */
   overwrite?: boolean;
+  /** Discard the replaced values if the trash cannot hold them. Without it, such an undo fails before it writes. */
+  force?: boolean;
+  /** Write nothing, and fill `wouldRestore`. */
+  dryRun?: boolean;
   durability?: string;
 }
 
@@ -42,11 +48,13 @@ export interface Undone {
   restored: number;
   /** The number of keys that already had their value. */
   unchanged: number;
-  skipped: { key: string; reason: "has_value" | "changed" | "value_missing" }[];
+  skipped: { key: string; reason: "has_value" | "changed" | "value_missing" | "too_new" }[];
   /** The keys for which the trash also has a different value, lost with or after the chosen one. */
   otherValues: string[];
   /** The trash may lack losses of that time, so keys may be missing or have older values. */
   incomplete: boolean;
+  /** In a dry run, the values that would return. */
+  wouldRestore: Omit<LostValue, "value">[];
 }
 
 type LostRecord = Omit<LostValue, "value"> & { value?: string; encoding?: string };
@@ -82,18 +90,18 @@ export async function emptyTrash(transport: Transport): Promise<number> {
 }
 
 export async function undo(transport: Transport, keys: Params, options: UndoOptions): Promise<Undone> {
-  checkOptions(options, ["since", "change", "overwrite", "durability", "signal"]);
-  const { since, change, overwrite, durability, signal } = options;
+  checkOptions(options, ["since", "change", "overwrite", "force", "dryRun", "durability", "signal"]);
+  const { since, change, overwrite, force, dryRun, durability, signal } = options;
   if (change !== undefined && typeof change !== "string") throw new TypeError("change must be that of a trash entry");
   if (since !== undefined && change !== undefined) throw new TypeError("since and change are mutually exclusive");
   if ("prefix" in keys && since === undefined && change === undefined)
     throw new TypeError("give either since or change");
-  const params: Params = { ...keys, change, overwrite, durability };
+  const params: Params = { ...keys, change, overwrite, force, dry_run: dryRun, durability };
   if (since instanceof Date) params.since_ms = checkedMs("since", Math.max(since.getTime(), 0), 0);
   else if (since !== undefined) params.within_ms = checkedMs("since", since, 0, MAX_TTL_MS);
   const effect = "some keys may have been restored";
   const call: Call = { method: "POST", route: "undo", params, signal, effect, repeat: "unless_written" };
-  const total: Undone = { restored: 0, unchanged: 0, skipped: [], otherValues: [], incomplete: false };
+  const total: Undone = { restored: 0, unchanged: 0, skipped: [], otherValues: [], incomplete: false, wouldRestore: [] };
   do {
     const page = await ask<Undone & { next: string | null }>(transport, call).catch((error: unknown) => {
       if (!(error instanceof KvdbError) || !total.restored) throw error;
@@ -103,6 +111,7 @@ export async function undo(transport: Transport, keys: Params, options: UndoOpti
     total.unchanged += page.unchanged;
     total.skipped.push(...page.skipped);
     total.otherValues.push(...page.otherValues);
+    total.wouldRestore.push(...(page.wouldRestore ?? []));
     total.incomplete ||= page.incomplete;
     params.after = page.next;
   } while (params.after);

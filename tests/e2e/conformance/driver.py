@@ -39,7 +39,7 @@ A request has an `op`, and `on` names the object to call. A result with a `handl
 | | tickets; revoke_ticket: ticket | [{id, right, expires_ms, uses_left}]; the subscription |
 | | subscribe: ticket merge leave_group set_aside timeout_ms; subscribers; make_read_only, remove_subscriber: peer | The subscription |
 | | trash: key exact; empty_trash | [{key, value, loss, change, remover_name}]; the number of values |
-| | undo, undo_prefix: key since_ms within_ms change overwrite | {restored, unchanged, skipped, …} |
+| | undo, undo_prefix: key since_ms within_ms change overwrite force dry_run | {restored, unchanged, skipped, …} |
 | | put_file: key path stream durability | {id, length, sha256, resumed, dot}; with `stream`, the library gets the open file |
 | | get_file: key path stream version | {id, length, sha256, modified_ms} |
 | | files: key | [{key, versions, unfinished}] |

@@ -278,6 +278,8 @@ async fn undo(db: &Db, request: Request<'_>) -> Result {
     options.since = time.or(request.time("within_ms").map(Since::Ago));
     options.change = request.get("change");
     options.overwrite = request.flag("overwrite");
+    options.force = request.flag("force");
+    options.dry_run = request.flag("dry_run");
     if request.text("op") == "undo" {
         return Ok(json!(call!(db, undo(&request.key()?, &options))?));
     }

@@ -20,10 +20,11 @@ class LostValue:
     Attributes:
         value: None if the server no longer has the bytes.
         loss: `deleted`, `replaced`, or `expiring` if a touch gave the value an expiry.
+        written_ms: When it was written, in Unix ms by its writer's clock.
         lost_ms: When the server lost it, in Unix ms by its own clock.
         remover: The peer id of the node that removed it, if the server knows that.
-        change: The id of the write that removed it, which all values of one batch share. Among the ids of one server,
-            the greater text is the later change.
+        change: The id of the write that removed it, which all values of one batch or prefix deletion share. Among the
+            ids of one server, the greater text is the later change.
     """
 
     key: str
@@ -34,11 +35,16 @@ class LostValue:
     remover: str | None
     remover_name: str | None
     change: str
+    written_ms: int
 
 
 @dataclass(frozen=True, slots=True)
 class SkippedKey:
-    """A key that an undo did not restore. `reason` is `has_value`, `changed` (during the undo) or `value_missing`."""
+    """A key that an undo did not restore.
+
+    Attributes:
+        reason: `has_value`, `changed` (during the undo), `value_missing` or `too_new`.
+    """
 
     key: str
     reason: str
@@ -52,6 +58,7 @@ class Undone:
         unchanged: The number of keys that already had their value.
         other_values: The keys for which the trash also has a different value, lost with or after the chosen one.
         incomplete: The trash may lack losses of that time, so keys may be missing or have older values.
+        would_restore: In a dry run, the values that would return, without their bytes.
     """
 
     restored: int
@@ -59,21 +66,26 @@ class Undone:
     skipped: Sequence[SkippedKey]
     other_values: Sequence[str]
     incomplete: bool
+    would_restore: Sequence[LostValue]
+
+
+def decode_lost(record: Any) -> LostValue:
+    fields = {name: record[name] for name in ("key", "dot", "loss", "lost_ms", "remover", "remover_name", "change")}
+    value = decode_value(record) if "value" in record else None
+    return LostValue(value=value, written_ms=record.get("written_ms", 0), **fields)
 
 
 def parse_trash(_: Headers, body: bytes) -> tuple[list[LostValue], str | None]:
-    def decode(record: Any) -> LostValue:
-        fields = {name: record[name] for name in ("key", "dot", "loss", "lost_ms", "remover", "remover_name", "change")}
-        return LostValue(value=decode_value(record) if "value" in record else None, **fields)
-
     page = json.loads(body)
-    return [decode(record) for record in page["entries"]], page["next"]
+    return [decode_lost(record) for record in page["entries"]], page["next"]
 
 
 def parse_undone(_: Headers, body: bytes) -> tuple[Undone, str | None]:
     page = json.loads(body)
     skipped = [SkippedKey(record["key"], record["reason"]) for record in page["skipped"]]
-    return Undone(page["restored"], page["unchanged"], skipped, page["other_values"], page["incomplete"]), page["next"]
+    listed = [decode_lost(record) for record in page.get("would_restore", [])]
+    undone = Undone(page["restored"], page["unchanged"], skipped, page["other_values"], page["incomplete"], listed)
+    return undone, page["next"]
 
 
 def selection(since: datetime | Duration | None, change: str | None) -> dict[str, int | str | None]:
@@ -112,11 +124,14 @@ class Trash:
         since: datetime | Duration | None = None,
         change: str | None = None,
         overwrite: bool = False,
+        force: bool = False,
+        dry_run: bool = False,
         durability: str | None = None,
     ) -> Undone:
         """Puts back the last value that a key has lost, or the one that `since` or `change` selects; see `undo_prefix`."""
         params = {"key": checked_key(key), **selection(since, change)}
-        return await self._undo({**params, "overwrite": overwrite or None, "durability": durability})
+        flags = {"overwrite": overwrite or None, "force": force or None, "dry_run": dry_run or None}
+        return await self._undo({**params, **flags, "durability": durability})
 
     async def undo_prefix(
         self,
@@ -125,21 +140,25 @@ class Trash:
         *,
         change: str | None = None,
         overwrite: bool = False,
+        force: bool = False,
+        dry_run: bool = False,
         durability: str | None = None,
     ) -> Undone:
         """Puts back the values that the keys below a prefix have lost since a time, or in one change. It deletes no key.
 
-        `since` is a `datetime`, or a duration before the server's time, and selects each key's first loss after that.
-        `change` is that of a `LostValue`, and selects exactly the values that this write removed. Up to 1,000 keys or
-        1 MiB return in one atomic batch.
+        `since` is a `datetime`, or a duration before the server's time. Each deleted key gets its last value, or with
+        `overwrite` each key gets its latest value from before that time. `change` is that of a `LostValue`, and selects
+        exactly the values that this write removed. Up to 1,000 keys or 1 MiB return in one atomic batch.
 
-        A key that has a value now is skipped, unless `overwrite` is set. The call as a whole is not atomic, so repeat it
-        with the same `datetime` or `change` after a failure.
+        A key that has a value now is skipped, unless `overwrite` is set. If the trash cannot hold the replaced values,
+        the call fails before it writes, unless `force` discards them. `dry_run` only lists what would return. The call as
+        a whole is not atomic, so repeat it with the same `datetime` or `change` after a failure.
         """
         if since is None and change is None:
             raise ValueError("give either since or change")
         params = {"prefix": checked_key(prefix), **selection(since, change)}
-        return await self._undo({**params, "overwrite": overwrite or None, "durability": durability})
+        flags = {"overwrite": overwrite or None, "force": force or None, "dry_run": dry_run or None}
+        return await self._undo({**params, **flags, "durability": durability})
 
     async def empty_trash(self) -> int:
         """Erases this database's values from the server's trash, and returns their number. Other nodes keep theirs."""
@@ -158,6 +177,7 @@ class Trash:
         restored = unchanged = 0
         skipped: list[SkippedKey] = []
         other_values: list[str] = []
+        listed: list[LostValue] = []
         incomplete = False
         after = None
         while True:
@@ -173,9 +193,10 @@ class Trash:
             unchanged += page.unchanged
             skipped += page.skipped
             other_values += page.other_values
+            listed += page.would_restore
             incomplete |= page.incomplete
             if after is None:
-                return Undone(restored, unchanged, skipped, other_values, incomplete)
+                return Undone(restored, unchanged, skipped, other_values, incomplete, listed)
 
     def _check_one_server(self) -> None:
         if len(self._transport.servers) > 1:

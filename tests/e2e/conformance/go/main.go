@@ -29,6 +29,7 @@ type request struct {
 	Version, Change                       *string
 	Ticket, Peer                          string
 	Merge, Force, Overwrite, Owned        bool
+	DryRun                                bool `json:"dry_run"`
 	Ops, Unawaited                        []request
 	Keys, Servers, Seen                   []string
 	Database, Token, CA, Cert             string
@@ -148,6 +149,7 @@ func (r request) options() (options []kvdb.Option) {
 	flag(r.Merge, kvdb.Merge())
 	flag(r.Force, kvdb.Force())
 	flag(r.Overwrite, kvdb.Overwrite())
+	flag(r.DryRun, kvdb.DryRun())
 	duration(r.Within, kvdb.Within)
 	if r.Since != nil {
 		options = append(options, kvdb.Since(time.UnixMilli(*r.Since)))
@@ -431,9 +433,9 @@ func (r request) onClient(db *kvdb.Client) (any, error) {
 		}
 		return entries, nil
 	case "undo":
-		return db.Undo(ctx, r.Key, r.options()...)
+		return undone(db.Undo(ctx, r.Key, r.options()...))
 	case "undo_prefix":
-		return db.UndoPrefix(ctx, r.Key, r.options()...)
+		return undone(db.UndoPrefix(ctx, r.Key, r.options()...))
 	case "put_file":
 		if !r.Stream {
 			return db.PutFile(ctx, r.Key, r.Path, r.options()...)
@@ -651,4 +653,15 @@ func main() {
 			panic(err)
 		}
 	}
+}
+
+func undone(result kvdb.Undone, err error) (any, error) {
+	listed := []object{}
+	for _, lost := range result.WouldRestore {
+		listed = append(listed, object{"key": lost.Key, "written_ms": lost.Written.UnixMilli()})
+	}
+	return struct {
+		kvdb.Undone
+		Listed []object `json:"would_restore"`
+	}{result, listed}, err
 }
