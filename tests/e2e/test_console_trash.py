@@ -61,7 +61,7 @@ def test_file_is_one_entry_and_each_of_its_versions_can_return(page: Page, clust
     wait_until(lambda: get_file(laptop, "/film") == old)
 
 
-def test_undo_covers_a_whole_folder_and_replaces_edits_only_with_consent(page: Page, cluster: Cluster) -> None:
+def test_undo_covers_a_whole_folder_and_keeps_a_key_that_is_younger_than_the_period(page: Page, cluster: Cluster) -> None:
     laptop = cluster.peer("laptop")
     keys = [f"/notes/{n:04}" for n in range(1200)] + ["/other"]
     laptop.json("POST", "batch", json={"ops": [{"put": key, "value": "old"} for key in keys]})
@@ -75,6 +75,9 @@ def test_undo_covers_a_whole_folder_and_replaces_edits_only_with_consent(page: P
     button(page, "Undo").click()
     expect(page.get_by_role("dialog")).to_contain_text("The trash has nothing from that folder")
     page.get_by_label("Folder").fill("/notes")
+    button(page, "Preview").click()
+    expect(page.get_by_role("dialog")).to_contain_text("1,199 items would return./notes/0000 written")
+    assert laptop.get("/notes/0000").status_code == 404
     button(page, "Undo").click()
     expect(page.get_by_text("Restored 1,199 items")).to_contain_text("/notes/0007 (it has other content now)")
     assert [laptop.get(key).content for key in ["/notes/0007", "/notes/1199"]] == [b"new", b"old"]
@@ -83,7 +86,8 @@ def test_undo_covers_a_whole_folder_and_replaces_edits_only_with_consent(page: P
     button(page, "Undo recent changes").click()
     page.get_by_label("Also undo edits").check()
     button(page, "Undo").click()
-    wait_until(lambda: laptop.get("/notes/0007").content == b"old")
+    expect(page.get_by_text("/notes/0007 (the trash has no content from before that period)")).to_be_visible()
+    assert laptop.get("/notes/0007").content == b"new"
 
 
 def test_undo_of_a_whole_change_restores_its_batch_and_nothing_else(page: Page, cluster: Cluster) -> None:

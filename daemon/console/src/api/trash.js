@@ -10,11 +10,11 @@ const MAX_REQUESTS = 8;
 const MAX_NAMED_KEYS = 10;
 
 /**
- * @typedef {{key: string, dot: string, length: number, loss: string, lost_ms: number, remover: string | null,
- *   remover_name: string | null, change: string, value?: string, encoding?: string}} Loss
+ * @typedef {{key: string, dot: string, length: number, loss: string, written_ms: number, lost_ms: number,
+ *   remover: string | null, remover_name: string | null, change: string, value?: string, encoding?: string}} Loss
  * @typedef {{key: string, reason: string}} Skipped
  * @typedef {{restored: number, unchanged: number, skipped: Skipped[], other_values: string[], incomplete: boolean,
- *   next: string | null}} UndoPage
+ *   would_restore: Loss[], next: string | null}} UndoPage
  */
 
 /**
@@ -38,22 +38,23 @@ export async function listTrash(database, query, signal, isEnough) {
 }
 
 /**
- * Runs an undo to its end. The result names only the first skipped keys.
+ * Runs an undo to its end. The result names only the first skipped keys, and in a dry run the first restored ones.
  * @type {(database: Database, query: Query) => Promise<{restored: number, unchanged: number, skipped: number,
- *   named: Skipped[], withOthers: number, incomplete: boolean}>}
+ *   named: Skipped[], listed: Loss[], withOthers: number, incomplete: boolean}>}
  */
 export async function undo(database, query) {
   /** @type {Awaited<ReturnType<typeof undo>>} */
-  const total = { restored: 0, unchanged: 0, skipped: 0, named: [], withOthers: 0, incomplete: false };
+  const total = { restored: 0, unchanged: 0, skipped: 0, named: [], listed: [], withOthers: 0, incomplete: false };
   let after;
   do {
     const options = { method: "POST", query: { ...query, after }, timeoutMs: UNDO_TIMEOUT_MS };
     /** @type {UndoPage} */
     const page = await getJson(database.path("undo"), options).catch((error) => {
-      if (total.restored > 0) error.outcome = "maybe_written";
+      if (total.restored > 0 && !query.dry_run) error.outcome = "maybe_written";
       throw error;
     });
-    total.restored += page.restored;
+    total.restored += page.restored + page.would_restore.length;
+    total.listed = [...total.listed, ...page.would_restore].slice(0, MAX_NAMED_KEYS);
     total.unchanged += page.unchanged;
     total.skipped += page.skipped.length;
     total.named = [...total.named, ...page.skipped].slice(0, MAX_NAMED_KEYS);

@@ -51,6 +51,7 @@ const panel = (session, loss, actions, preview = []) =>
     "article",
     { class: "stack", "data-key": `${loss.dot} ${loss.key}` },
     h("div", { class: "row spread" }, h("strong", {}, whatHappened(loss, session)), row(actions)),
+    muted(`Written ${date(loss.written_ms)}`),
     preview,
   );
 
@@ -82,7 +83,7 @@ async function lostValues(context, key, readOnly) {
 }
 
 /**
- * Writes the bytes that the user has seen. An undo chooses by time, and several versions can be lost at the same time.
+ * Writes the bytes that the user has seen. An undo takes only the winner of the versions that were lost together.
  * @type {(database: Database, key: string, bytes: Bytes, current: Version[]) => void}
  */
 function restoreValue(database, key, bytes, current) {
@@ -117,7 +118,7 @@ async function lostFiles(context, key, readOnly) {
 
 /** @type {(database: Database, head: Loss, overwrite: boolean) => Promise<void>} */
 async function undoFile(database, head, overwrite) {
-  const { restored, unchanged, named } = await undo(database, { key: head.key, since_ms: head.lost_ms, overwrite });
+  const { restored, unchanged, named } = await undo(database, { key: head.key, change: head.change, overwrite });
   if (restored + unchanged > 0) return;
   throw new Error(`The file was not restored: ${SKIP_REASONS[named[0]?.reason ?? "value_missing"]}.`);
 }
