@@ -131,6 +131,13 @@ pub enum CallError {
     UndoNeedsTime,
     #[error("an undo takes a time or a change, not both")]
     UndoHasTimeAndChange,
+    #[error(
+        "the trash needs {} MiB to keep the values that this undo replaces beside those that it restores, but its limit is {} MiB; \
+         save the current values with `kvdb export`, and repeat the undo with `--force`, which discards them",
+        .0.needed_bytes.div_ceil(1 << 20),
+        .0.limit_bytes >> 20
+    )]
+    TrashTooSmall(kvdb::internal::trash::TrashTooSmall),
 }
 
 impl From<FleetError> for CallError {

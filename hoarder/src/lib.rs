@@ -53,7 +53,9 @@ pub mod internal {
     pub use crate::fleet::tolerance::LeastTolerance;
     pub use crate::fleet::writes::WriteFailure;
     pub use crate::handle::trash::{MAX_TRASH_PAGE, NoTrash, TrashPage, TrashQuery};
-    pub use crate::handle::undo::{Undo, UndoPage};
+    pub use crate::handle::undo::Undo;
+    pub use crate::handle::undo::file::FileUndo;
+    pub use crate::handle::undo::pages::UndoPage;
     pub use crate::handle::{
         CallError, Committed, Databases, Handle, Location, Split, Summary, Width,
     };

@@ -58,9 +58,11 @@ pub mod internal {
     pub use kvdb_proto::watch::internal::Marked;
     /// The values that a node has lost.
     pub mod trash {
-        pub use crate::store::trash::{TrashPosition, TrashUsage, UndoValues};
+        pub use crate::store::trash::{
+            TrashPosition, TrashTooSmall, TrashUsage, UndoId, UndoPlan, UndoProtection, UndoValues,
+        };
         pub use kvdb_proto::internal::trash::{
-            ChangeId, LossKind, MAX_AGE_MS, TrashedValue, UndoChoice,
+            ChangeId, CurrentValue, LossKind, MAX_AGE_MS, TrashedValue, UndoChoice, UndoStep,
         };
     }
 

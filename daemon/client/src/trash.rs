@@ -67,12 +67,17 @@ impl From<Duration> for Since {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct UndoOptions {
-    /// Takes each key's first loss since this time, instead of its last loss. The undo of a prefix requires this or `change`.
+    /// Covers only the values that the server has lost since this time. With `overwrite`, each key gets its latest value from before that
+    /// time. The undo of a prefix requires this or `change`.
     pub since: Option<Since>,
-    /// Takes the values with this [`change`](crate::api::LostValue::change), and puts them back in one batch.
+    /// Takes the values with this [`change`](crate::api::LostValue::change).
     pub change: Option<String>,
     /// Also replaces the value that a key has now.
     pub overwrite: bool,
+    /// Discards the replaced values if the trash cannot hold them. Without it, such an undo fails with `would_lose` before it writes.
+    pub force: bool,
+    /// Writes nothing, and fills [`Undone::would_restore`].
+    pub dry_run: bool,
     /// The durability of the puts; by default the node's.
     pub durability: Option<Durability>,
     /// The deadline of each request, which covers up to 1,000 keys.
@@ -106,6 +111,8 @@ impl UndoRequests {
         };
         let url = url.optional("change", &options.change);
         let url = url.optional("overwrite", options.overwrite.then_some(true));
+        let url = url.optional("force", options.force.then_some(true));
+        let url = url.optional("dry_run", options.dry_run.then_some(true));
         Self {
             first: url.query(&write.confirmation_query()).to_string(),
             after: None,
@@ -147,6 +154,7 @@ impl Undone {
         self.skipped.extend(page.skipped);
         self.other_values.extend(page.other_values);
         self.incomplete |= page.incomplete;
+        self.would_restore.extend(page.would_restore);
         self
     }
 }
@@ -172,7 +180,7 @@ impl Database {
             .try_fold(Undone::default(), |all, page| Ok(all.and(page?)))
     }
 
-    /// Puts back the first value that each key below a prefix has lost since [`UndoOptions::since`]. Or it puts back what
+    /// Puts back the last value of each key below a prefix that was lost since [`UndoOptions::since`]. Or it puts back what
     /// [`UndoOptions::change`] removed there. It deletes no key. After a failure, repeat it with the same absolute time or change.
     pub fn undo_prefix(
         &self,

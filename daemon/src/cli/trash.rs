@@ -48,7 +48,7 @@ pub(super) fn trash(args: &TrashArgs) -> Result<(), Failure> {
         database: &database,
         args,
         names: Names::of_authors(&args.client),
-        table: Table::new(["KEY", "LOSS", ">SIZE", "LOST", "BY", "CHANGE"]),
+        table: Table::new(["KEY", "LOSS", ">SIZE", "WRITTEN", "LOST", "BY", "CHANGE"]),
         count: 0,
     };
     if prefix != Prefix::root() {
@@ -89,7 +89,7 @@ struct Listing<'a> {
     database: &'a Database,
     args: &'a TrashArgs,
     names: Names,
-    table: Table<6>,
+    table: Table<7>,
     count: u64,
 }
 
@@ -121,13 +121,14 @@ impl Listing<'_> {
         }
         if !is_terminal() {
             return print(format!(
-                "{}\t{}\t{}\t{}\t{}\t{}",
+                "{}\t{}\t{}\t{}\t{}\t{}\t{}",
                 escape_field(lost.key.as_bytes()),
                 lost.loss,
                 lost.length,
                 exact_date(lost.lost_ms),
                 or(lost.remover.as_ref(), "-"),
-                lost.change
+                lost.change,
+                exact_date(lost.written_ms)
             ));
         }
         let remover = lost.remover_name.clone();
@@ -135,6 +136,7 @@ impl Listing<'_> {
             &lost.key,
             &lost.loss,
             &Size(lost.length.into()),
+            &date(Some(lost.written_ms)),
             &date(Some(lost.lost_ms)),
             &remover.unwrap_or_else(|| self.names.author(lost.remover.as_deref())),
             &lost.change,

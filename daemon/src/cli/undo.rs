@@ -2,7 +2,7 @@
 
 use clap::Args;
 use hoarder::ChangeId;
-use kvdb_client::api::{SkippedKey, Undone};
+use kvdb_client::api::{LostValue, SkippedKey, Undone};
 use kvdb_client::{Database, Since, TrashOptions, UndoOptions};
 use serde::Serialize;
 
@@ -10,15 +10,17 @@ use super::durations::since;
 use super::failure::{Exit, Failure};
 use super::hints::{meant_database, searched};
 use super::key;
-use super::output::{fields, is_terminal, note, or, print, print_json};
+use super::output::{escape_field, fields, is_terminal, note, or, print, print_json};
 use super::progress::Progress;
 use super::server_flags::ClientArgs;
+use super::table::{Size, Table, date, exact_date};
 use super::write_flags::WriteArgs;
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
   kvdb undo /notes/todo
   kvdb undo /notes/todo --overwrite
+  kvdb undo -r /notes --since 10m --dry-run
   kvdb undo -r /notes --since 10m
   kvdb undo -r /notes --since 2025-06-01T09:30:00+02:00
   kvdb undo -r /notes --change ID
@@ -27,22 +29,29 @@ Takes the values from this node's trash; see `kvdb trash`. A file counts as one 
 Exits with 1 if the trash has no such value, or a key was skipped.";
 
 #[derive(Args)]
+#[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 pub(super) struct UndoArgs {
     /// The key, or with -r the prefix
     key: String,
     /// Restore all keys below the prefix; /a covers /a/b, but not /a
     #[arg(short, long, requires = "losses")]
     recursive: bool,
-    /// Take each key's first loss since this time, instead of its last: a duration such as 10m, or an RFC 3339 time
+    /// Cover what this node has lost since this time: a duration such as 10m, or an RFC 3339 time
     #[arg(long, value_name = "TIME", value_parser = since, group = "losses")]
     since: Option<Since>,
-    /// Take the values that one batch removed, and put them back in one batch; `kvdb trash` shows the id
+    /// Take the values that one batch or `rm -r` removed; `kvdb trash` shows the id
     #[arg(long, value_name = "ID", group = "losses")]
     change: Option<ChangeId>,
-    /// Also replace the value that a key has now
+    /// Also replace the value that a key has now; with --since, by its latest value from before that time
     #[arg(long)]
     overwrite: bool,
-    /// Print NDJSON: a record for each skipped key, and then the counts
+    /// Discard the replaced values if the trash cannot hold them
+    #[arg(long, requires = "overwrite")]
+    force: bool,
+    /// List the values that would return, and write nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Print NDJSON: a record for each skipped or listed key, and then the counts
     #[arg(long)]
     json: bool,
     #[command(flatten)]
@@ -77,8 +86,12 @@ impl Warnings {
         self.examples.extend(examples.cloned());
     }
 
-    fn print(&self) {
-        if self.is_incomplete {
+    fn print(&self, args: &UndoArgs) {
+        if self.is_incomplete && args.change.is_some() {
+            note(
+                "warning: the undo may be incomplete: this node cannot know the extent of that change, because it came in a snapshot, from a release before 0.9.0 or only in part, or the trash has dropped values; check for the rest with `kvdb undo -r --since TIME --dry-run`, here or on the peer that made it",
+            );
+        } else if self.is_incomplete {
             note(
                 "warning: the undo may be incomplete, or have older values: within that time, this node has subscribed, caught up by a snapshot or been restored, or its trash has dropped values; compare with `kvdb trash` on a peer that was online, or with a backup",
             );
@@ -103,18 +116,26 @@ pub(super) fn undo(args: &UndoArgs) -> Result<(), Failure> {
     options.since = args.since;
     options.change = args.change.map(|change| change.to_string());
     options.overwrite = args.overwrite;
+    options.force = args.force;
+    options.dry_run = args.dry_run;
     options.durability = write.durability;
     options.deadline = write.deadline;
     let database = args.client.work_database()?;
     let parameter = if args.recursive { "prefix" } else { "key" };
     // A spinner would run into the JSON records.
-    let progress = (args.recursive && !args.json).then(|| Progress::status("restoring"));
+    let has_spinner = args.recursive && !args.json && !args.dry_run;
+    let progress = has_spinner.then(|| Progress::status("restoring"));
+    let mut preview = Table::new(["KEY", ">SIZE", "WRITTEN", "LOST"]);
     let mut counts = Counts::default();
     let mut warnings = Warnings::default();
     for page in database.undo_pages(parameter, &path, &options) {
         let page = page.map_err(|error| interrupted(error.into(), args))?;
         warnings.include(&page);
-        counts.restored += page.restored;
+        for lost in &page.would_restore {
+            list(lost, args, &mut preview)?;
+        }
+        let restored = page.restored + page.would_restore.len() as u64;
+        counts.restored += restored;
         counts.unchanged += page.unchanged;
         counts.skipped += page.skipped.len();
         if let Some(progress) = &progress {
@@ -125,7 +146,9 @@ pub(super) fn undo(args: &UndoArgs) -> Result<(), Failure> {
                 print_json(skipped)?;
             } else if let Some(progress) = &progress {
                 progress.note(&explain(skipped));
-            } else if page.restored > 0 {
+            } else if args.recursive {
+                note(explain(skipped));
+            } else if restored > 0 {
                 let skip = explain(skipped);
                 note(format!(
                     "the key has a value and a file, and only one was restored; {skip}"
@@ -136,14 +159,22 @@ pub(super) fn undo(args: &UndoArgs) -> Result<(), Failure> {
         }
     }
     drop(progress);
-    warnings.print();
+    if args.dry_run && counts.restored > 0 && !args.json && is_terminal() {
+        preview.flush()?;
+    }
+    warnings.print(args);
     if args.json {
         print_json(&counts)?;
     }
     if counts == Counts::default() {
         return Err(Failure::absent(nothing_found(args, &database, &path)));
     }
-    if !args.json {
+    if args.dry_run {
+        note(format!(
+            "an undo would restore {}; nothing was written",
+            keys(counts.restored)
+        ));
+    } else if !args.json {
         print(summary(&counts))?;
     }
     if counts.skipped == 0 || (!args.recursive && counts.restored > 0) {
@@ -153,6 +184,28 @@ pub(super) fn undo(args: &UndoArgs) -> Result<(), Failure> {
         "skipped {}",
         keys(counts.skipped as u64)
     )))
+}
+
+/// Prints a value of a dry run.
+fn list(lost: &LostValue, args: &UndoArgs, table: &mut Table<4>) -> Result<(), Failure> {
+    if args.json {
+        return print_json(lost);
+    }
+    if !is_terminal() {
+        return print(format!(
+            "{}\t{}\t{}\t{}",
+            escape_field(lost.key.as_bytes()),
+            lost.length,
+            exact_date(lost.written_ms),
+            exact_date(lost.lost_ms)
+        ));
+    }
+    table.row([
+        &lost.key,
+        &Size(lost.length.into()),
+        &date(Some(lost.written_ms)),
+        &date(Some(lost.lost_ms)),
+    ])
 }
 
 fn path(args: &UndoArgs) -> Result<String, Failure> {
@@ -195,6 +248,7 @@ fn explain(skipped: &SkippedKey) -> String {
         "has_value" => "it has a value now; replace that with --overwrite",
         "changed" => "it was written during the undo",
         "value_missing" => "this node's trash no longer has its bytes; try another peer",
+        "too_new" => "the trash has no value of it from before --since; choose a later time",
         other => other,
     };
     format!("skipped {}: {reason}", skipped.key)

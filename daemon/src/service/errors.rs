@@ -81,6 +81,7 @@ impl Service {
             CallError::UndoNeedsTime | CallError::UndoHasTimeAndChange => Problem::bad_request(
                 format!("{error}; specify one of since_ms=, within_ms= and change="),
             ),
+            CallError::TrashTooSmall(_) => Problem::new(Code::WouldLose, error.to_string()),
             CallError::Fleet(failure, cause) => with_cause(in_database(name, failure.error), cause),
             CallError::FleetDelete(failure) => super::purge::fleet_problem(name, failure),
         }

@@ -1,7 +1,7 @@
 //! The trash and undo. Every operation needs the scope `admin`, because `read` does not cover values that were deleted weeks ago.
 //! An undo also needs `write`, like any put.
 
-use std::time::UNIX_EPOCH;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use crdt::WallTime;
 use hoarder::internal::NoTrash;
@@ -78,7 +78,6 @@ pub(crate) async fn list(
 
 fn describe(lost: &LostValue, with_value: bool) -> api::LostValue {
     let value = lost.value.as_deref().filter(|_| with_value);
-    let lost_at = lost.lost_at.duration_since(UNIX_EPOCH).unwrap_or_default();
     let mut record = api::LostValue::default();
     (record.encoding, record.value) = value.map(Encoding::encode).unzip();
     record.change = lost.change.to_string();
@@ -86,9 +85,15 @@ fn describe(lost: &LostValue, with_value: bool) -> api::LostValue {
     record.key = lost.key.to_string();
     record.length = lost.len;
     lost.loss.as_str().clone_into(&mut record.loss);
-    record.lost_ms = u64::try_from(lost_at.as_millis()).unwrap_or(u64::MAX);
+    record.lost_ms = unix_ms(lost.lost_at);
+    record.written_ms = unix_ms(lost.written_at);
     record.remover = lost.remover.map(|peer| peer.to_string());
     record
+}
+
+fn unix_ms(time: SystemTime) -> u64 {
+    let elapsed = time.duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Parses a cursor, which is a number or a dot followed by a key.
@@ -156,15 +161,15 @@ pub(crate) async fn undo(write: &Write<'_>, undo: &Undo) -> Result<api::UndoPage
             Err(_) => {}
         }
     }
-    if let Some(lost) = page.file.as_ref().filter(|_| failure.is_none()) {
+    if let Some(file) = page.file.as_ref().filter(|_| failure.is_none()) {
         // The file's own listings need slots.
         drop(slot);
         let restored = Box::pin(async {
-            let store = CallerFiles::writing(write, &lost.file).await?;
-            restore(&store, lost, undo.overwrite).await
+            let store = CallerFiles::writing(write, &file.lost.file).await?;
+            restore(&store, &file.lost, file.mode).await
         });
         match restored.await {
-            Ok(restored) => page.undone.record_file(lost, restored),
+            Ok(restored) => page.undone.record_file(file, restored),
             Err(problem) => failure = Some(problem),
         }
     }
@@ -186,6 +191,8 @@ fn report(undone: Undone) -> api::Undone {
     report.unchanged = undone.unchanged;
     report.incomplete = undone.incomplete;
     report.other_values = undone.other_values.iter().map(Key::to_string).collect();
+    let listed = undone.would_restore.iter();
+    report.would_restore = listed.map(|lost| describe(lost, false)).collect();
     for skipped in undone.skipped {
         let mut record = api::SkippedKey::default();
         record.key = skipped.key.to_string();

@@ -147,9 +147,10 @@ impl From<CallError> for Error {
             CallError::Read(error) => ReadFailure::from(error).into(),
             CallError::FleetDelete(error) => error.into(),
             CallError::Holders(error) => Invalid.because(error),
-            CallError::NoTrash(_) | CallError::UndoNeedsTime | CallError::UndoHasTimeAndChange => {
-                Invalid.because(error)
-            }
+            CallError::NoTrash(_)
+            | CallError::TrashTooSmall(_)
+            | CallError::UndoNeedsTime
+            | CallError::UndoHasTimeAndChange => Invalid.because(error),
             CallError::File(error) => error.into(),
             CallError::Drop(error) => Failed.because(error),
             CallError::Fleet(failure, diagnosis) => Self {

@@ -56,8 +56,8 @@ impl Database {
             .await
     }
 
-    /// Puts back the first value that each key below a prefix has lost since [a time](UndoOptions::since()). Or it puts back
-    /// what [one batch](UndoOptions::change()) removed there. It deletes no key. After a failure, repeat it with the same absolute time
+    /// Puts back the last value of each key below a prefix that the node has lost since [a time](UndoOptions::since()). Or it puts back
+    /// what [one change](UndoOptions::change()) removed there. It deletes no key. After a failure, repeat it with the same absolute time
     /// or change.
     pub async fn undo_prefix(&self, prefix: &str, options: UndoOptions) -> Result<Undone, Error> {
         self.run_undo(Undo::new(Prefix::parse(prefix)?.into(), options))
@@ -101,10 +101,10 @@ impl Database {
         if let Some(error) = failure {
             return Err(error);
         }
-        if let Some(lost) = &page.file {
-            let store = EmbeddedFiles::writing(self, &lost.file).await?;
-            let restored = Box::pin(restore(&store, lost, undo.overwrite)).await?;
-            undone.record_file(lost, restored);
+        if let Some(file) = &page.file {
+            let store = EmbeddedFiles::writing(self, &file.lost.file).await?;
+            let restored = Box::pin(restore(&store, &file.lost, file.mode)).await?;
+            undone.record_file(file, restored);
         }
         Ok(())
     }

@@ -169,10 +169,7 @@ impl Handle<'_> {
     ) -> Result<u64, CallError> {
         let barrier = self.barrier(&options, false)?;
         let copies = self.local(&prefix.clone().into()).await?;
-        let mut deleted = 0;
-        for copy in &copies {
-            deleted += copy.delete_prefix(prefix).await?;
-        }
+        let deleted = kvdb::Database::delete_prefix_in(&copies, prefix).await?;
         if let Some(mut barrier) = barrier {
             barrier.began = driver::now();
             let me = self.all.copies.node.peer_id();

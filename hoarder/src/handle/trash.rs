@@ -73,11 +73,13 @@ pub struct LostValue {
     pub len: u32,
     /// What happened to it.
     pub loss: Loss,
+    /// When it was written, by its writer's clock.
+    pub written_at: SystemTime,
     /// When this node lost it, by its own clock.
     pub lost_at: SystemTime,
     /// The node that removed it. A node that has caught up by a snapshot does not know that.
     pub remover: Option<PeerId>,
-    /// The batch that removed it, for [`UndoOptions::change`](crate::UndoOptions::change()).
+    /// The batch or prefix deletion that removed it, for [`UndoOptions::change`](crate::UndoOptions::change()).
     pub change: ChangeId,
 }
 
@@ -94,6 +96,7 @@ impl From<TrashedValue> for LostValue {
                 LossKind::Replaced => Loss::Replaced,
                 LossKind::Expiring => Loss::Expiring,
             },
+            written_at: UNIX_EPOCH + Duration::from_millis(lost.stamp.unix_ms()),
             lost_at: UNIX_EPOCH + Duration::from_millis(lost.lost_at.0),
             remover: lost.remover.as_ref().and_then(peer_of),
         }
@@ -156,13 +159,13 @@ fn position(lost: &TrashedValue) -> TrashPosition {
     }
 }
 
-/// The heads that a file has lost, without the bytes of large ones.
-pub(super) async fn lost_heads(
+/// The heads and chunks that a file has lost, without the bytes of large ones.
+pub(super) async fn lost_parts(
     copy: &Database,
     file: &FileKey,
 ) -> Result<Vec<TrashedValue>, CallError> {
     let end = file.end();
-    let mut heads = Vec::new();
+    let mut parts = Vec::new();
     let mut after = Some(TrashPosition {
         key: file.start(),
         dot: Dot {
@@ -174,10 +177,10 @@ pub(super) async fn lost_heads(
         let page = copy.list_trash(file.prefix().into(), Some(start), MAX_TRASH_PAGE, false);
         let mut page = page.await?;
         after = page.last().map(position);
-        page.retain(|lost| FileKey::of_head(&lost.key).as_ref() == Some(file));
-        heads.extend(page);
+        page.retain(|lost| FileKey::of_part(&lost.key).as_ref() == Some(file));
+        parts.extend(page);
     }
-    Ok(heads)
+    Ok(parts)
 }
 
 impl Databases {

@@ -6,14 +6,14 @@ use std::time::Duration;
 use crdt::internal::Write;
 use crdt::{OpOutcome, Prefix, View as _};
 use kvdb_proto::error::read_error;
+use kvdb_proto::internal::trash::{Link, LinkedBatch};
 use kvdb_proto::purge::{Deletion, PurgeReport, Request, Selection};
 use kvdb_proto::{ReadError, WriteError};
 use libp2p::PeerId;
 use thiserror::Error;
 
 use super::database::Database;
-use super::node::Node;
-use crate::batch::Batch;
+use crate::batch::{Batch, new_request};
 use crate::clock;
 use crate::maintenance::blocking;
 
@@ -43,9 +43,17 @@ impl Database {
     /// # Durability
     /// Durable on return.
     pub async fn delete_prefix(&self, prefix: &Prefix) -> Result<u64, DeleteError> {
-        self.check_writable()?;
-        self.check_grant_below(prefix)?;
-        self.delete_selection(&prefix.clone().into()).await
+        Self::delete_prefix_in(std::slice::from_ref(self), prefix).await
+    }
+
+    /// As [`Self::delete_prefix`], as one change over the partitions of a database.
+    #[doc(hidden, alias = "internal")]
+    pub async fn delete_prefix_in(copies: &[Self], prefix: &Prefix) -> Result<u64, DeleteError> {
+        for copy in copies {
+            copy.check_writable()?;
+            copy.check_grant_below(prefix)?;
+        }
+        delete_selection(copies, &prefix.clone().into()).await
     }
 
     /// Deletes a key or prefix, and erases its current and earlier values from the disks of this
@@ -68,7 +76,7 @@ impl Database {
         self.check_may_purge()?;
         let selection = selection.into();
         let no_eviction = self.lock_unevicted(&selection).await?;
-        let deleted = self.delete_selection(&selection).await?;
+        let deleted = delete_selection(std::slice::from_ref(self), &selection).await?;
         drop(no_eviction);
         self.purge_deleted().await?;
         let report = self.purge_status(&[], wait).await?;
@@ -136,9 +144,7 @@ impl Database {
         })
         .await?;
         *deletion = cursor;
-        let batch = (!ops.is_empty()).then(|| Batch::from_write(Write::from_local(ops, None)));
-        let node = Node(self.node().clone());
-        Ok(batch.map(|batch| node.as_one_change(batch)))
+        Ok((!ops.is_empty()).then(|| Batch::from_write(Write::from_local(ops, None))))
     }
 
     fn check_may_purge(&self) -> Result<(), DeleteError> {
@@ -154,17 +160,41 @@ impl Database {
         Ok(())
     }
 
-    async fn delete_selection(&self, selection: &Selection) -> Result<u64, DeleteError> {
-        let mut deletion = Deletion::new(selection);
-        let mut deleted = 0;
-        while let Some(mut batch) = self.next_deletes(&mut deletion).await? {
-            // Skip the check for evicted values: a full edge replica must always be able to delete the values that it still has.
-            self.check_writable()?;
-            self.prepare(std::slice::from_mut(&mut batch)).await?;
-            let ops = self.commit_prepared(batch).await?.ops;
-            deleted += ops.iter().filter(|op| **op == OpOutcome::Deleted).count() as u64;
-        }
-        self.sync().await?;
-        Ok(deleted)
+    /// Commits one batch of a deletion, and returns the number of deleted keys.
+    async fn commit_deletes(&self, batch: Batch, part: LinkedBatch) -> Result<u64, DeleteError> {
+        // Skip the check for evicted values: a full edge replica must always be able to delete the values that it still has.
+        self.check_writable()?;
+        let mut batch = batch.request(part.request());
+        self.prepare(std::slice::from_mut(&mut batch)).await?;
+        let ops = self.commit_prepared(batch).await?.ops;
+        Ok(ops.iter().filter(|op| **op == OpOutcome::Deleted).count() as u64)
     }
+}
+
+/// Deletes in linked batches. Each is committed once the next has been read, which shows whether it is the last.
+async fn delete_selection(copies: &[Database], selection: &Selection) -> Result<u64, DeleteError> {
+    let mut part = LinkedBatch {
+        link: Link::new(new_request()),
+        index: 0,
+        is_last: false,
+    };
+    let mut held = None;
+    let mut deleted = 0;
+    for copy in copies {
+        let mut deletion = Deletion::new(selection);
+        while let Some(next) = copy.next_deletes(&mut deletion).await? {
+            if let Some((copy, batch)) = held.replace((copy, next)) {
+                deleted += copy.commit_deletes(batch, part).await?;
+                part.index += 1;
+            }
+        }
+    }
+    if let Some((copy, batch)) = held {
+        part.is_last = true;
+        deleted += copy.commit_deletes(batch, part).await?;
+    }
+    for copy in copies {
+        copy.sync().await?;
+    }
+    Ok(deleted)
 }

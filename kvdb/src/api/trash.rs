@@ -1,6 +1,7 @@
 //! The values that this node has lost. See `docs/design/trash.md`.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use crdt::Key;
 use kvdb_proto::ReadError;
@@ -11,10 +12,12 @@ use kvdb_proto::purge::Selection;
 use super::database::Database;
 use super::node::Node;
 use crate::batch::{Batch, new_request};
-use crate::clock::wall_time;
 use crate::maintenance::blocking;
-use crate::store::trash::{TrashPosition, TrashUsage, UndoValues};
+use crate::store::trash::{
+    TrashPosition, TrashTooSmall, TrashUsage, UndoId, UndoPlan, UndoProtection, UndoValues,
+};
 use crate::store::{RocksStore, StoreError};
+use crate::{CompactError, CompactOptions};
 
 impl Node {
     /// Whether this node keeps the values that it loses.
@@ -126,23 +129,68 @@ impl Database {
         .await
     }
 
-    /// For ten minutes, the trash of this database's disk evicts nothing, and records losses as long as the disk accepts puts.
+    /// Protects the values that an undo is about to restore from eviction.
+    ///
+    /// # Errors
+    /// The database is closed.
+    #[doc(hidden, alias = "internal")]
+    pub fn protect_undo(&self, undo: UndoId, plan: UndoPlan) -> Result<UndoProtection, ReadError> {
+        self.read(|store| Ok(store.protect(self.id(), undo, plan)))
+    }
+
+    /// The protection that an undo's previous page has left, unless it has ended.
+    ///
+    /// # Errors
+    /// The database is closed.
+    #[doc(hidden, alias = "internal")]
+    pub fn resume_undo(&self, undo: &UndoId) -> Result<Option<UndoProtection>, ReadError> {
+        self.read(|store| Ok(store.resume_protection(self.id(), undo)))
+    }
+
+    /// Checks that the trash of this database's disk can hold all values of the running undos.
+    ///
+    /// # Errors
+    /// The database is closed, or its disk cannot be measured.
+    #[doc(hidden, alias = "internal")]
+    pub async fn check_undo_capacity(&self) -> Result<Result<(), TrashTooSmall>, ReadError> {
+        self.with_store(|store| Ok(store.check_undo_capacity(store.trash_limit()?)))
+            .await
+    }
+
+    /// Evicts as much from that trash as the values that those undos replace will take.
     ///
     /// # Errors
     /// The database is closed, or its store cannot be written.
     #[doc(hidden, alias = "internal")]
-    pub async fn suspend_trash_limits(&self) -> Result<(), ReadError> {
-        self.with_store(|store| store.suspend_trash_limits(wall_time()))
+    pub async fn free_space_for_undos(&self) -> Result<(), ReadError> {
+        self.with_store(|store| store.free_space_for_undos(store.trash_limit()?))
             .await
     }
 
-    /// Durably removes this database's entries from this node's trash, and returns their number.
+    /// Durably removes this database's entries from this node's trash, and returns their number. A large trash is then compacted away,
+    /// together with the history that no peer needs, which has the same values.
     ///
     /// # Errors
     /// The database is closed, or its store cannot be written.
     #[doc(hidden, alias = "internal")]
     pub async fn empty_trash(&self) -> Result<u64, ReadError> {
         let id = self.id();
-        self.with_store(move |store| store.empty_trash(&id)).await
+        let empty = move |store: &RocksStore| {
+            let is_large = store.has_large_trash(&id)?;
+            Ok((is_large, store.empty_trash(&id)?))
+        };
+        let (is_large, erased) = self.with_store(empty).await?;
+        if is_large {
+            let options = CompactOptions {
+                min_age: Some(Duration::ZERO),
+                ..CompactOptions::default()
+            };
+            match self.compact(&options, drop).await {
+                Ok(_) => {}
+                Err(CompactError::Read(error)) => return Err(error),
+                Err(error) => tracing::warn!(%error, "cannot free the space of the emptied trash"),
+            }
+        }
+        Ok(erased)
     }
 }

@@ -457,6 +457,7 @@ impl Store for RocksStore {
         let mut assembly = Assembly::new(inner, writes, &mut buffers);
         let mut switches = Vec::new();
         let mut releases = shared_values::Releases::default();
+        let mut linked = trash::LinkedChanges::default();
         for (set, numbers) in writes.iter().zip(&numbers) {
             if !set.snapshot.is_empty() {
                 let done = inner.staging_area().run(
@@ -479,16 +480,20 @@ impl Store for RocksStore {
             releases.add(set, numbers);
             if self.has_trash() {
                 let stored = |key: &Key| RocksView::live(inner, Arc::new(numbers)).row(key);
-                let lost = lost_by_commit(set, crate::clock::wall_time(), stored)?;
+                let now = crate::clock::wall_time();
+                let mut lost = lost_by_commit(set, now, stored)?;
+                linked.add(self, set, &mut lost, now)?;
                 let mut has_gap = skips_blocks(set);
                 if !lost.is_empty() && self.0.trash.is_recording() {
                     self.0.trash.note_growth();
+                    let count = lost.len();
+                    self.0.trash.protections.filter(&set.database, &mut lost);
+                    has_gap |= lost.len() < count;
                     releases.add_lost(lost, numbers);
                 } else {
                     has_gap |= !lost.is_empty();
                 }
                 if has_gap {
-                    let now = crate::clock::wall_time();
                     trash::gap::extend(inner, &mut assembly.batch, numbers.number, now);
                 }
             }
@@ -496,6 +501,7 @@ impl Store for RocksStore {
             row_gaps::before_write(inner, set, numbers.rows);
         }
         releases.write(&mut assembly)?;
+        linked.write(inner, &mut assembly.batch);
         self.0.departures.record(writes, &assembly.batch);
         let write = || {
             let write = || inner.write(assembly.batch, durability);

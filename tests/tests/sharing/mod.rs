@@ -16,6 +16,7 @@ mod returns;
 mod rollback;
 mod trash;
 mod undo;
+mod undo_model;
 mod upgrade;
 
 use std::collections::BTreeMap;

@@ -1,10 +1,10 @@
 //! Undo, on the peer that made a mistake and on the others.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use futures::TryStreamExt as _;
-use harness::{Node, program, wait_for};
+use harness::{Node, OldRelease, program, wait_for};
 use hoarder::{ErrorKind, Kvdb, Loss, Partitioning, SkipReason, UndoOptions};
 use kvdb_client::api::KeyRecord;
 use kvdb_client::{Client, Database, ListOptions, Next, Op, WriteOptions};
@@ -14,9 +14,9 @@ use super::trash::{discard_history, fails, lost, pair};
 use super::{NOTES, peers, run, start, subscribe};
 use crate::support::{Mount, noise};
 
-type Values = BTreeMap<String, Vec<u8>>;
+pub(super) type Values = BTreeMap<String, Vec<u8>>;
 
-fn notes(node: &Node) -> Database {
+pub(super) fn notes(node: &Node) -> Database {
     let client = Client::new([node.url()]).unwrap();
     client.database(&"notes".parse().unwrap())
 }
@@ -35,7 +35,7 @@ fn values(count: u64) -> Values {
         .collect()
 }
 
-fn write(node: &Node, values: &Values, per_batch: usize) {
+pub(super) fn write(node: &Node, values: &Values, per_batch: usize) {
     let ops = values
         .iter()
         .map(|(key, value)| Op::Put(key.parse().unwrap(), value.clone()));
@@ -44,7 +44,7 @@ fn write(node: &Node, values: &Values, per_batch: usize) {
     }
 }
 
-fn read(node: &Node) -> Values {
+pub(super) fn read(node: &Node) -> Values {
     let mut options = ListOptions::default();
     options.prefix = "/n".into();
     let mut listing = notes(node).scan(&options).unwrap();
@@ -58,11 +58,20 @@ fn read(node: &Node) -> Values {
 }
 
 #[track_caller]
-fn wait_values(node: &Node, expected: &Values) {
+pub(super) fn wait_values(node: &Node, expected: &Values) {
     wait_for(&format!("the values at {}", node.url()), || {
         let found = read(node);
         (found == *expected).then_some(()).ok_or(found.len())
     });
+}
+
+/// A time that separates the earlier writes from the later ones.
+pub(super) fn now(node: &Node) -> String {
+    std::thread::sleep(Duration::from_millis(3));
+    let page = node.json(&format!("{NOTES}/trash?limit=1")).unwrap();
+    let time = UNIX_EPOCH + Duration::from_millis(page["time_ms"].as_u64().unwrap());
+    std::thread::sleep(Duration::from_millis(3));
+    humantime::format_rfc3339_millis(time).to_string()
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -148,7 +157,10 @@ fn keys_return_after_a_catch_up_that_builds_rows() {
 #[test]
 fn key_written_after_the_delete_is_skipped_and_named_unless_overwritten() {
     let [a, b] = pair();
-    for line in ["put /n/1 one", "put /n/2 two", "rm -r /n", "put /n/2 new"] {
+    run(&a, "put /n/1 one");
+    run(&a, "put /n/2 two --require 2 --deadline 1m");
+    let since = now(&b);
+    for line in ["rm -r /n", "put /n/2 new"] {
         run(&a, &format!("{line} --require 2 --deadline 1m"));
     }
     let message = fails(&b, "undo -r /n --since 1h", 1);
@@ -157,7 +169,9 @@ fn key_written_after_the_delete_is_skipped_and_named_unless_overwritten() {
     assert_eq!(run(&b, "get /n/2"), "new");
     assert!(fails(&b, "undo /n/2", 1).contains("--overwrite"));
 
-    let overwrite = "undo -r /n --since 1h --overwrite --require 2 --deadline 1m";
+    let too_early = fails(&b, "undo -r /n --since 1h --overwrite", 1);
+    assert!(too_early.contains("skipped /n/2: the trash has no value of it from before"));
+    let overwrite = &format!("undo -r /n --since {since} --overwrite --require 2 --deadline 1m");
     assert_eq!(run(&b, overwrite), "restored=1 unchanged=1 skipped=0");
     assert_eq!(run(&a, "get /n/2"), "two");
     assert_eq!(run(&b, overwrite), "restored=0 unchanged=2 skipped=0");
@@ -275,13 +289,15 @@ fn concurrent_deletes_of_prefixes_and_files_are_separate_changes() {
 fn undo_makes_a_separate_change_for_each_value_that_it_replaces() {
     let [node] = peers();
     run(&node, "db create notes");
+    let mut since = String::new();
     for value in ["first", "second"] {
+        since = now(&node);
         for number in 0..40 {
             let response = node.request("PUT", &format!("{NOTES}/keys/n/{number}"), value);
             assert_eq!(response.unwrap().status / 100, 2);
         }
     }
-    run(&node, "undo -r /n --since 10m --overwrite --db notes");
+    run(&node, &format!("undo -r /n --since {since} --overwrite"));
     let entries = lost(&node, "/n");
     assert_eq!(entries.len(), 80);
     let changes: BTreeSet<_> = entries.iter().map(|entry| &entry.change).collect();
@@ -428,6 +444,12 @@ async fn library_lists_and_restores_a_partitioned_database_in_pages() {
         .map(|entry| (entry.key.as_str(), entry.value.as_deref().unwrap()));
     assert!(listed.eq(expected.iter().map(|(key, value)| (&key[..], &value[..]))));
 
+    assert!(entries.iter().all(|it| it.change == entries[0].change));
+    let change = UndoOptions::default().change(entries[0].change);
+    let preview = db.undo_prefix("/n", change.dry_run()).await.unwrap();
+    assert_eq!(preview.would_restore.len(), expected.len());
+    assert!(!preview.incomplete && preview.restored == 0);
+
     let options = UndoOptions::default();
     let error = db.undo_prefix("/n", options).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Invalid);
@@ -474,7 +496,7 @@ impl SmallPeer {
 
 #[test]
 #[ignore = "needs root to mount a file system"]
-fn replaced_values_evict_none_that_the_undo_has_yet_to_restore() {
+fn undo_refuses_to_replace_more_than_the_trash_holds_and_with_force_survives_a_kill() {
     let mut peer = SmallPeer::new();
     let node = &mut peer.node;
     let of_size = |bytes| -> Values {
@@ -483,50 +505,119 @@ fn replaced_values_evict_none_that_the_undo_has_yet_to_restore() {
     };
     let expected = of_size(400_000);
     write(node, &expected, 1);
+    let since = now(node);
     // The oldest entries are then those that the undo reaches last.
     for entry in of_size(1 << 20).into_iter().rev() {
         write(node, &Values::from([entry]), 1);
     }
-    let first_page = format!("{NOTES}/undo?prefix=/n&since_ms=0&overwrite=true");
-    assert_eq!(node.request("POST", &first_page, "").unwrap().status, 200);
-    // Nothing shows that the node has checked its limits, which it does every second.
-    std::thread::sleep(Duration::from_secs(3));
+    let undo = format!("undo -r /n --since {since} --overwrite");
+    for line in [undo.clone(), format!("{undo} --dry-run")] {
+        let refusal = fails(node, &line, 2);
+        assert!(refusal.contains("its limit is 20 MiB") && refusal.contains("--force"));
+    }
+    assert!(read(node) == of_size(1 << 20));
+
+    let mut options = kvdb_client::UndoOptions::default();
+    options.since = Some(humantime::parse_rfc3339(&since).unwrap().into());
+    options.overwrite = true;
+    options.force = true;
+    let database = notes(node);
+    let first_page = database.undo_pages("prefix", "/n", &options).next();
+    assert_eq!(first_page.unwrap().unwrap().restored, 3);
     node.kill();
     start(node);
+    assert!(trash_bytes(node) <= 20 << 20);
     assert_eq!(
-        run(node, "undo -r /n --since 1h --overwrite"),
+        run(node, &format!("{undo} --force")),
         "restored=47 unchanged=3 skipped=0"
     );
     assert!(read(node) == expected);
 }
 
-#[test]
-#[ignore = "needs root to mount a file system"]
-fn undo_on_a_low_disk_keeps_its_values_and_those_that_it_replaces() {
-    let peer = SmallPeer::new();
-    let node = &peer.node;
-    for key in ["/first", "/second"] {
-        run(node, &format!("put {key} old"));
-        run(node, &format!("put {key} new"));
-    }
-    run(node, "undo /first --overwrite");
-    peer.make_disk_low();
-    run(node, "undo /second --overwrite");
-    for key in ["/first", "/second"] {
-        assert_eq!(run(node, &format!("get {key}")), "old");
-        let values = lost(node, key).into_iter().filter_map(|lost| lost.value);
-        assert_eq!(values.collect::<Vec<_>>(), ["old", "new"]);
-    }
+fn trash_bytes(node: &Node) -> u64 {
+    node.status()["trash"]["bytes"].as_u64().unwrap()
 }
 
 #[test]
 #[ignore = "needs root to mount a file system"]
-fn undo_that_finds_nothing_leaves_the_limits_in_force() {
+fn undo_in_a_full_trash_keeps_the_replaced_values_and_leaves_the_limit_in_force() {
     let peer = SmallPeer::new();
     let node = &peer.node;
-    run(node, "put /k value");
-    fails(node, "undo /typo", 1);
+    let save =
+        |key: &str, seed| write(node, &Values::from([(key.into(), noise(seed, 1 << 20))]), 1);
+    let wait_trimmed = || wait_for("the limit", || trash_bytes(node) <= 20 << 20);
+    for seed in 0..17 {
+        save("/deleted", seed);
+        run(node, "rm /deleted");
+    }
+    let mut since = String::new();
+    for seed in [1, 2] {
+        since = now(node);
+        save("/n/a", seed);
+        save("/n/b", seed);
+    }
+    run(node, &format!("undo -r /n --since {since} --overwrite"));
+    wait_trimmed();
+    assert_eq!(lost(node, "/n").len(), 4);
+    for seed in 0..30 {
+        save("/busy", seed);
+    }
+    wait_trimmed();
+}
+
+#[test]
+#[ignore = "needs root to mount a file system"]
+fn emptied_trash_frees_its_space() {
+    let peer = SmallPeer::new();
+    let node = &peer.node;
+    let stored = || -> u64 {
+        let files = std::fs::read_dir(peer.directory.path().join("data/store")).unwrap();
+        let sizes = files.flat_map(|file| file.unwrap().metadata());
+        sizes.map(|file| file.len()).sum()
+    };
+    let large = (0..18).map(|number| (format!("/n/{number}"), noise(number, 1 << 20)));
+    write(node, &large.collect(), 1);
+    run(node, "rm -r /n");
+    run(node, "compact");
+    assert!(stored() > 18 << 20);
+    assert_eq!(run(node, "trash --empty"), "erased=18");
+    wait_for("free space", || stored() < 2 << 20);
+}
+
+#[test]
+#[ignore = "needs root to mount a file system"]
+fn undo_leaves_a_low_disk_without_a_trash() {
+    let peer = SmallPeer::new();
+    let node = &peer.node;
+    for line in ["put /k old", "put /k new", "undo /k --overwrite"] {
+        run(node, line);
+    }
     peer.make_disk_low();
+    wait_for("the eviction", || lost(node, "/k").is_empty());
     run(node, "rm /k");
     fails(node, "undo /k", 1);
+}
+
+#[test]
+#[ignore = "needs the binary of a release"]
+fn delete_by_the_last_release_has_an_unknown_extent_and_that_release_merges_linked_batches() {
+    let [new] = peers();
+    let mut old = Node::new(OldRelease::get().program());
+    start(&mut old);
+    subscribe(&old, &run(&new, "share notes"));
+    for (remover, expected) in [(&old, 3), (&new, 1)] {
+        let values = values(2_700);
+        write(&new, &values, 1_000);
+        wait_values(&old, &values);
+        run(&new, "trash --empty");
+        run(remover, "rm -r /n");
+        wait_values(&old, &Values::new());
+        wait_values(&new, &Values::new());
+        let changes: BTreeSet<_> = lost(&new, "/n").into_iter().map(|it| it.change).collect();
+        assert_eq!(changes.len(), expected);
+        for change in changes {
+            let notes = fails(&new, &format!("undo -r /n --change {change} --dry-run"), 0);
+            assert_eq!(notes.contains("cannot know the extent"), expected > 1);
+        }
+    }
 }

@@ -9,7 +9,7 @@ use crate::encoding::{Encoding, EncodingError};
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct LostValue {
-    /// Identifies, on this node, the batch that removed the value; an undo takes it. A later change has a greater text.
+    /// Identifies, on this node, the batch or prefix deletion that removed the value; an undo takes it. A later change has a greater text.
     pub change: String,
     /// The dot of the write that stored the value.
     pub dot: String,
@@ -26,9 +26,12 @@ pub struct LostValue {
     pub remover: Option<String>,
     /// That node's name, if it is known.
     pub remover_name: Option<String>,
-    /// Absent with `keys_only`, or if the node no longer has the bytes.
+    /// Absent with `keys_only`, in a dry run, or if the node no longer has the bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub value: Option<String>,
+    /// When it was written, in Unix ms by its writer's clock.
+    #[serde(default)]
+    pub written_ms: u64,
 }
 
 impl LostValue {
@@ -84,7 +87,8 @@ pub struct TrashEmptied {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct Undone {
-    /// The trash may lack losses of that time, as after an eviction, a purge or a catch-up, so keys may be missing or have older values.
+    /// The trash may lack losses of that time or change, as after an eviction, a purge or a catch-up, so keys may be missing or have older
+    /// values.
     pub incomplete: bool,
     /// The keys for which the trash also has a different value, lost with or after the one that the undo chose.
     pub other_values: Vec<String>,
@@ -94,6 +98,9 @@ pub struct Undone {
     pub skipped: Vec<SkippedKey>,
     /// The number of keys that already had their value.
     pub unchanged: u64,
+    /// In a dry run, the values that would return. A file is one entry.
+    #[serde(default)]
+    pub would_restore: Vec<LostValue>,
 }
 
 /// The result of one request of an undo, which covers up to 1,000 keys.
@@ -111,6 +118,7 @@ pub struct UndoPage {
 #[non_exhaustive]
 pub struct SkippedKey {
     pub key: String,
-    /// `has_value`, `changed` if it was written during the undo, or `value_missing` if the trash no longer has the bytes.
+    /// `has_value`, `changed` if it was written during the undo, `value_missing` if the trash no longer has the bytes, or `too_new` if it
+    /// has no value from before the undo's time.
     pub reason: String,
 }

@@ -30,7 +30,7 @@ const KEYS_ONLY: Param = param("keys_only", Flag, "Omit the values");
 const SINCE: Param = param(
     "since_ms",
     Number(0, u64::MAX),
-    "Take each key's first loss since this Unix time, instead of its last loss",
+    "Cover the losses since this Unix time; with `overwrite`, take each key's latest value from before it",
 );
 const WITHIN: Param = param(
     "within_ms",
@@ -40,16 +40,24 @@ const WITHIN: Param = param(
 const CHANGE: Param = param(
     "change",
     Text,
-    "Take the values with this `change` in the trash, and put them back in one batch",
+    "Take the values with this `change` in the trash",
 );
 const OVERWRITE: Param = param("overwrite", Flag, "Also replace current values");
+const FORCE: Param = param(
+    "force",
+    Flag,
+    "Discard the replaced values if the trash cannot hold them",
+);
+const DRY_RUN: Param = param("dry_run", Flag, "Write nothing, and list what would return");
 
 pub(super) fn all() -> Vec<Route> {
     vec![
         route("trash", Admin, routes!(list_trash)).with(&[KEY, PREFIX, AFTER, LIMIT, KEYS_ONLY]),
         route("empty_trash", Admin, routes!(empty_trash)),
         route("undo", Admin, routes!(undo))
-            .with(&[KEY, PREFIX, SINCE, WITHIN, CHANGE, OVERWRITE, AFTER])
+            .with(&[
+                KEY, PREFIX, SINCE, WITHIN, CHANGE, OVERWRITE, FORCE, DRY_RUN, AFTER,
+            ])
             .with(CONFIRMATION),
     ]
 }
@@ -95,6 +103,8 @@ async fn undo(call: Call) -> Reply<api::UndoPage> {
     }
     let mut options = UndoOptions::default();
     options.overwrite = params.flag(OVERWRITE);
+    options.force = params.flag(FORCE);
+    options.dry_run = params.flag(DRY_RUN);
     options.since = match (params.millis(SINCE), params.millis(WITHIN)) {
         (Some(_), Some(_)) => {
             return Err(Problem::bad_request(

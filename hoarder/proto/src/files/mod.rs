@@ -26,7 +26,7 @@ pub use inventory::{FileInfo, FilePage, FileVersion, UnfinishedUpload, list};
 pub use layout::{CHUNK_BYTES, FileKey, MAX_FILE_BYTES, MAX_FILE_KEY_BYTES, Owner, UploadId};
 pub use read::{Download, Found, find};
 pub use remove::{Removal, RemovedFile, remove};
-pub use restore::{LostFile, Restored, TrashStore, restore};
+pub use restore::{LostFile, RestoreMode, Restored, TrashStore, restore};
 pub use store::{CHUNKS_REMAIN, FileStore, NO_RESPONSE, Scan, UPLOAD_STOPPED};
 pub use upload::{CHUNKS_IN_FLIGHT, Put, Resume, Uploaded, prepare, put};
 pub use uploader::Uploader;

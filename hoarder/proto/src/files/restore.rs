@@ -79,6 +79,15 @@ impl LostFile {
     }
 }
 
+/// What an undo may do with a file.
+#[derive(Debug, Clone, Copy)]
+pub struct RestoreMode {
+    /// It replaces the file's versions.
+    pub overwrite: bool,
+    /// It writes nothing, and returns the result that the writes would have.
+    pub is_dry_run: bool,
+}
+
 /// What an undo has done with a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Restored {
@@ -103,13 +112,18 @@ pub enum Restored {
 pub async fn restore<S: TrashStore>(
     store: &S,
     lost: &LostFile,
-    overwrite: bool,
+    mode: RestoreMode,
 ) -> Result<Restored, S::Error> {
     let file = &lost.file;
+    let overwrite = mode.overwrite;
     let mut seen = Inventory::read(store, file).await?;
     let versions = seen.versions(store).await?;
     if lost.heads.is_empty() || !overwrite {
-        let repaired = repair(store, &seen, versions.is_empty() || overwrite).await?;
+        let mode = RestoreMode {
+            overwrite: versions.is_empty() || overwrite,
+            ..mode
+        };
+        let repaired = repair(store, &seen, mode).await?;
         if lost.heads.is_empty() || repaired == Restored::Written {
             return Ok(repaired);
         }
@@ -138,8 +152,12 @@ pub async fn restore<S: TrashStore>(
     if whole.is_empty() {
         return Ok(Restored::NotWhole);
     }
-    let replaced = seen.finished();
-    Ok(match put_back(store, file, &whole, &replaced).await? {
+    let restored = if mode.is_dry_run {
+        Restored::Written
+    } else {
+        put_back(store, file, &whole, &seen.finished()).await?
+    };
+    Ok(match restored {
         Restored::Written if whole.len() < lost.heads.len() => Restored::WrittenInPart,
         restored => restored,
     })
@@ -149,7 +167,7 @@ pub async fn restore<S: TrashStore>(
 async fn repair<S: TrashStore>(
     store: &S,
     seen: &Inventory,
-    may_write: bool,
+    mode: RestoreMode,
 ) -> Result<Restored, S::Error> {
     let file = &seen.file;
     let mut outcome = Restored::NothingLost;
@@ -172,10 +190,12 @@ async fn repair<S: TrashStore>(
             head,
         };
         if version.has_chunks(&missing).await? {
-            if !may_write {
+            if !mode.overwrite {
                 return Ok(Restored::HasVersion);
             }
-            version.rewrite(&missing).await?;
+            if !mode.is_dry_run {
+                version.rewrite(&missing).await?;
+            }
             outcome = Restored::Written;
         } else if outcome == Restored::NothingLost {
             outcome = Restored::NotWhole;

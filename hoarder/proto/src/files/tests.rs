@@ -12,7 +12,7 @@ use futures::{FutureExt as _, Stream, StreamExt as _, stream};
 use kvdb_db::internal::write_op_of;
 use kvdb_db::{Entry, Op};
 use kvdb_proto::PeerId;
-use kvdb_proto::internal::trash::{LossKind, Queue, TrashedValue, UndoChoice};
+use kvdb_proto::internal::trash::{Extent, LossKind, Queue, TrashedValue, UndoChoice};
 use sha2::{Digest as _, Sha256};
 
 use super::head::Head;
@@ -87,6 +87,7 @@ impl FileStore for Memory {
                 lost_at: WallTime(state.revision),
                 revision: state.revision,
                 request: 0,
+                extent: Extent::Batch,
                 queue: Queue::ALL[0],
             }));
             if let Some(value) = op.action.value() {
@@ -247,7 +248,11 @@ impl Memory {
         let mut heads = self.state.borrow().trash.clone();
         heads.retain(|lost| FileKey::of_head(&lost.key).is_some());
         let lost = LostFile::choose(file("/a"), heads, UndoChoice::Last);
-        run(restore(self, &lost, overwrite)).unwrap()
+        let mode = RestoreMode {
+            overwrite,
+            is_dry_run: false,
+        };
+        run(restore(self, &lost, mode)).unwrap()
     }
 }
 

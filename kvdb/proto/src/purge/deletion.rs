@@ -6,7 +6,7 @@ use crdt::limits::MAX_OP_SUPERSEDED;
 use crdt::{Change, Dot, Key, KeyRange, LocalOp, Order, Prefix, Projection, Terms, View};
 
 /// Maximum keys in one batch.
-const BATCH_KEYS: usize = 1_024;
+pub(crate) const BATCH_KEYS: usize = 1_024;
 /// A batch ends once it names this many siblings.
 const BATCH_DOTS: usize = 16_384;
 

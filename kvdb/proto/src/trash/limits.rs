@@ -1,6 +1,6 @@
 //! Which entries a trash evicts.
 
-use crdt::WallTime;
+use crdt::{Key, WallTime};
 
 use super::{LossKind, TrashedValue};
 
@@ -10,19 +10,12 @@ pub const MAX_AGE_MS: u64 = 30 * 24 * 3_600_000;
 pub const DISK_SHARE: u64 = 20;
 /// The limit of [`Queue::Overwritten`] on one disk.
 pub const MAX_OVERWRITTEN_BYTES: u64 = 256 << 20;
-/// How long an undo's page suspends the limits.
-const SUSPENSION_MS: u64 = 10 * 60_000;
 /// A value that lived for less is evicted early.
 const SHORT_LIFE_MS: u64 = 3_600_000;
 /// The size of an entry's two records, without the key and the value.
 const ENTRY_BYTES: u64 = 160;
 
-/// Whether a suspension of the limits still lasts. A clock that is set back cannot prolong it by more than its length.
-pub fn is_suspended(began: WallTime, now: WallTime) -> bool {
-    began.0.abs_diff(now.0) < SUSPENSION_MS
-}
-
-/// The entries of a queue are evicted oldest first, and before those of the next queue.
+/// The entries of a queue are evicted before those of the next. Within a queue, the database with the most bytes loses its oldest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Queue {
     /// Values that were overwritten within an hour, as those of a hot key are.
@@ -49,8 +42,12 @@ impl Queue {
 impl TrashedValue {
     /// The bytes that the entry counts against the limits.
     pub fn cost(&self) -> u64 {
-        ENTRY_BYTES + 2 * self.key.as_bytes().len() as u64 + u64::from(self.len)
+        cost(&self.key, self.len)
     }
+}
+
+fn cost(key: &Key, len: u32) -> u64 {
+    ENTRY_BYTES + 2 * key.as_bytes().len() as u64 + u64::from(len)
 }
 
 /// The size of one queue.
@@ -110,6 +107,13 @@ impl TrashTotals {
         queue.bytes += lost.cost();
     }
 
+    /// Counts a value that is about to be lost, after it has lived this long.
+    pub fn expect(&mut self, key: &Key, len: u32, kind: LossKind, lived_ms: u64) {
+        let queue = self.of_mut(Queue::of(kind, lived_ms));
+        queue.entries += 1;
+        queue.bytes += cost(key, len);
+    }
+
     /// Reverses [`Self::add`].
     pub fn remove(&mut self, lost: &TrashedValue) {
         let queue = self.of_mut(lost.queue);
@@ -136,12 +140,13 @@ impl TrashTotals {
         }
     }
 
-    /// Whether the oldest entry of a queue must go, from the trash of one disk with this limit. The earlier queues must have been trimmed.
-    pub fn must_evict(&self, queue: Queue, lost_at: WallTime, limit: u64, now: WallTime) -> bool {
-        let is_too_old = lost_at.0.saturating_add(MAX_AGE_MS) < now.0;
-        let is_over_own_limit =
-            queue == Queue::Overwritten && self.overwritten.bytes > MAX_OVERWRITTEN_BYTES;
-        is_too_old || is_over_own_limit || self.bytes() > limit
+    /// The bytes that a queue must lose, in the trash of one disk with this limit. The earlier queues must have been trimmed.
+    pub fn excess(&self, queue: Queue, limit: u64) -> u64 {
+        let own = match queue {
+            Queue::Overwritten => self.overwritten.bytes.saturating_sub(MAX_OVERWRITTEN_BYTES),
+            Queue::ShortLived | Queue::LongLived => 0,
+        };
+        own.max(self.bytes().saturating_sub(limit))
     }
 
     /// The bytes of deleted values that a trash with this limit is sure to keep, however briefly they have lived.

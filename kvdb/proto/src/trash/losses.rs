@@ -7,7 +7,7 @@ use crdt::{
     Answer, Block, Change, Dot, Key, Op, Row, Sibling, SnapshotWrite, Stamp, WallTime, WriteSet,
 };
 
-use super::{LossKind, Queue, TrashedValue};
+use super::{Extent, LossKind, Queue, TrashedValue};
 
 /// When a node lost some values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -80,6 +80,7 @@ impl TrashedValue {
             lost_at: time.at,
             revision: time.revision,
             request: 0,
+            extent: Extent::Unknown,
             queue: Queue::of(kind, time.at.0.saturating_sub(sibling.stamp.unix_ms())),
         }
     }
@@ -93,6 +94,7 @@ impl TrashedValue {
             self.remover = Some(op.block.author().public_key);
             self.revision = op.revision;
             self.request = op.request();
+            self.extent = Extent::Batch;
             self.queue = Queue::of(kind, lifetime_ms(self.stamp, op.block.stamp()));
         }
     }
@@ -223,6 +225,7 @@ fn put_and_lost(set: &WriteSet, time: LossTime) -> impl Iterator<Item = TrashedV
             lost_at: time.at,
             revision: time.revision,
             request: 0,
+            extent: Extent::Unknown,
             queue: Queue::of(kind, 0),
         })
     })

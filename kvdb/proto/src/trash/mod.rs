@@ -7,6 +7,7 @@
 
 mod change;
 mod limits;
+mod link;
 mod losses;
 mod records;
 #[cfg(test)]
@@ -20,16 +21,14 @@ use bytes::Bytes;
 use crdt::internal::Flaw;
 use crdt::{Dot, Key, Stamp, VersionVector, WallTime};
 
-pub use change::ChangeId;
-pub use limits::{
-    DISK_SHARE, MAX_AGE_MS, MAX_OVERWRITTEN_BYTES, Queue, QueueTotals, TrashTotals, is_suspended,
-};
+pub use change::{ChangeId, Extent};
+pub use limits::{DISK_SHARE, MAX_AGE_MS, MAX_OVERWRITTEN_BYTES, Queue, QueueTotals, TrashTotals};
+pub use link::{DeleteBatch, Link, LinkedBatch, LinkedChange, UnlinkedDeletes};
 pub use losses::{LossTime, lost_by_commit, lost_by_join, skips_blocks};
 pub use records::{
-    QueuedEntry, TRASH_SWITCH, TrashKeys, decode_gap, decode_horizon, decode_suspension,
-    encode_horizon, gap_key,
+    QueuedEntry, TRASH_SWITCH, TrashKeys, decode_gap, decode_horizon, encode_horizon, gap_key,
 };
-pub use undo::UndoChoice;
+pub use undo::{CurrentValue, UndoChoice, UndoStep};
 
 /// How a value was lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,6 +64,8 @@ pub struct TrashedValue {
     pub revision: u64,
     /// Which request of that revision's block removed it, counted from 1; 0 if that is unknown. Concurrent writes can share a block.
     pub request: u16,
+    /// Whether that request is the whole change.
+    pub extent: Extent,
     /// Decides how early it is evicted.
     pub queue: Queue,
 }

@@ -7,13 +7,17 @@ use std::ops::Range;
 use bytes::Bytes;
 use crdt::{Dot, Key, KeyRange, ReplicaId, Stamp, VersionVector, WallTime};
 
-use super::{LossKind, Queue, QueueTotals, TrashTotals, TrashedValue};
+use super::{
+    ChangeId, Extent, Link, LinkedChange, LossKind, Queue, QueueTotals, TrashTotals, TrashedValue,
+};
 use crate::format::layout::{Malformed, Reader, Writer, is_apart};
 
-/// The key of the catalogue's record that turns a store's trash on. It may have the time of the last undo that suspended the limits.
+/// The key of the catalogue's record that turns a store's trash on. Its content is unused.
 pub const TRASH_SWITCH: [u8; 1] = [12];
 /// The tag of the catalogue's records of gaps.
 const GAP: u8 = 13;
+/// The tag of the catalogue's records of linked changes that lack batches.
+const LINKED_CHANGE: u8 = 14;
 
 /// Stands in the position of a value's key length. No real key is this long.
 const TRASH: [u8; 2] = [0xff, 0xfe];
@@ -143,14 +147,20 @@ impl TrashedValue {
             .u64(self.revision)
             .u64(self.stamp.0)
             .u32(self.len);
-        match &self.remover {
-            Some(remover) if self.request == 0 => record.put(&[1]).put(remover),
-            Some(remover) => record
-                .put(&[2])
-                .put(remover)
-                .put(&self.request.to_be_bytes()),
-            None => record.put(&[0]),
-        };
+        if let Some(remover) = &self.remover {
+            let tag = match self.extent {
+                Extent::Unknown => 2,
+                Extent::Batch => 3,
+                Extent::Linked(_) => 4,
+            };
+            record.put(&[tag]).put(remover);
+            record.put(&self.request.to_be_bytes());
+            if let Extent::Linked(change) = &self.extent {
+                write_linked_id(change, record);
+            }
+        } else {
+            record.put(&[0]);
+        }
         if let Some(value) = self.value.as_ref().filter(|_| !is_apart(self.len)) {
             record.put(value);
         }
@@ -177,11 +187,17 @@ impl TrashedValue {
         let revision = reader.u64()?;
         let stamp = Stamp(reader.u64()?);
         let len = reader.u32()?;
-        let (remover, request) = match reader.u8()? {
+        let tag = reader.u8()?;
+        let (remover, request) = match tag {
             0 => (None, 0),
             1 => (Some(reader.array()?), 0),
-            2 => (Some(reader.array()?), u16::from_be_bytes(reader.array()?)),
+            2..=4 => (Some(reader.array()?), u16::from_be_bytes(reader.array()?)),
             _ => return Err(unknown),
+        };
+        let extent = match tag {
+            3 => Extent::Batch,
+            4 => Extent::Linked(read_linked_id(&mut reader)?),
+            _ => Extent::Unknown,
         };
         let value = if is_apart(len) {
             None
@@ -200,8 +216,56 @@ impl TrashedValue {
             lost_at,
             revision,
             request,
+            extent,
             queue,
         })
+    }
+}
+
+fn write_linked_id(change: &ChangeId, record: &mut Writer) {
+    record.u64(change.lost_at.0).u64(change.revision);
+    record.put(&change.request.to_be_bytes());
+    record.put(&change.link.map_or_default(|link| link.0));
+}
+
+fn read_linked_id(reader: &mut Reader<'_>) -> Result<ChangeId, Malformed> {
+    Ok(ChangeId {
+        lost_at: WallTime(reader.u64()?),
+        revision: reader.u64()?,
+        request: u16::from_be_bytes(reader.array()?),
+        link: Some(Link(reader.array()?)),
+    })
+}
+
+impl LinkedChange {
+    /// The key of its record in the catalogue.
+    pub fn key(link: Link) -> Vec<u8> {
+        [&[LINKED_CHANGE][..], &link.0].concat()
+    }
+
+    /// The keys of all such records.
+    pub fn all_keys() -> Range<Vec<u8>> {
+        vec![LINKED_CHANGE]..vec![LINKED_CHANGE + 1]
+    }
+
+    /// Writes the record.
+    pub fn encode(&self, record: &mut Writer) {
+        write_linked_id(&self.id, record.version());
+        record.u32(self.merged).u32(self.total);
+    }
+
+    /// Reverses [`Self::encode`].
+    ///
+    /// # Errors
+    /// The record is malformed.
+    pub fn decode(record: &[u8]) -> Result<Self, Malformed> {
+        let mut reader = Reader::record(record)?;
+        let change = Self {
+            id: read_linked_id(&mut reader)?,
+            merged: reader.u32()?,
+            total: reader.u32()?,
+        };
+        reader.end().map(|()| change)
     }
 }
 
@@ -257,18 +321,6 @@ pub fn decode_horizon(record: &[u8]) -> Result<VersionVector, Malformed> {
         horizon.raise(dot.replica, dot.seq);
     }
     Ok(horizon)
-}
-
-/// Reads the time in the record at [`TRASH_SWITCH`].
-///
-/// # Errors
-/// The record is malformed.
-pub fn decode_suspension(record: &[u8]) -> Result<Option<WallTime>, Malformed> {
-    let mut reader = Reader::record(record)?;
-    if reader.is_empty() {
-        return Ok(None);
-    }
-    reader.u64().map(WallTime).map(Some)
 }
 
 /// The key of the catalogue's record with the time up to which a database's trash may lack losses. `number` is the database's.

@@ -20,6 +20,7 @@ mod removal;
 mod shared_values;
 mod space;
 mod trash;
+mod trash_limits;
 mod trash_model;
 mod verify;
 

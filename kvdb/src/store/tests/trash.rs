@@ -1,15 +1,18 @@
 //! What the trash records and evicts.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use crdt::{
     Change, DatabaseId, Expiry, Input, LocalOp, LocalWrite, Prefix, ReplicaId, Token, WallTime,
 };
 use kvdb_proto::engine::internal::Space;
 use kvdb_proto::internal::trash::{
-    LossKind, MAX_AGE_MS, Queue, TrashPurge, TrashedValue, UndoChoice,
+    Link, LinkedBatch, LossKind, MAX_AGE_MS, Queue, TrashPurge, TrashedValue, UndoChoice,
 };
 
 use super::{Fixture, Writer, key, noise, open, put};
+use crate::batch::new_request;
 use crate::clock::wall_time;
 use crate::store::trash::{TrashPosition, UndoValues};
 use crate::store::{Family, RocksStore};
@@ -109,8 +112,9 @@ fn value_that_one_commit_puts_and_removes_is_recorded() {
                 .choose_from_trash(&fixture.id(), &key("/a").into(), choice, None, 9);
         found.unwrap().chosen.pop().unwrap().value.unwrap()
     };
-    assert_eq!(chosen(UndoChoice::FirstSince(WallTime(0))), values[0]);
-    assert_eq!(chosen(UndoChoice::Last), values[1]);
+    assert_eq!(chosen(UndoChoice::LastSince(WallTime(0))), values[1]);
+    let first = fixture.trash().remove(0);
+    assert_eq!(chosen(UndoChoice::Change(first.change())), values[0]);
 }
 
 #[test]
@@ -158,7 +162,11 @@ fn hot_key_evicts_only_its_own_values() {
     fixture.store.trim_trash_to(200, wall_time()).unwrap();
     assert_eq!(fixture.trashed_keys(), ["/note"]);
 
-    let month_later = WallTime(wall_time().0 + MAX_AGE_MS + 1);
+    let lost_at = fixture.trash()[0].lost_at;
+    let last_day = WallTime(lost_at.0 + MAX_AGE_MS);
+    fixture.store.trim_trash(0, last_day).unwrap();
+    assert_eq!(fixture.trashed_keys(), ["/note"]);
+    let month_later = WallTime(last_day.0 + 1);
     fixture.store.trim_trash(0, month_later).unwrap();
     assert_eq!(fixture.store.trash_usage().unwrap().entries, 0);
 }
@@ -182,31 +190,41 @@ fn disk_that_is_short_of_space_records_nothing_and_evicts_its_shortfall() {
 }
 
 #[test]
-fn suspended_limits_outlast_a_restart_and_a_low_disk_for_ten_minutes() {
+fn change_is_incomplete_until_all_its_batches_have_arrived_also_across_a_restart() {
     let mut fixture = Fixture::with_trash();
-    for at in ["/ample", "/low", "/full"] {
-        fixture.put(at, &noise(0, 1_000));
+    let link = Link::new(new_request());
+    let keys = ["/2", "/0", "/1"];
+    for at in keys {
+        fixture.put(at, b"v");
     }
-    fixture.delete("/ample");
-    let began = wall_time();
-    fixture.store.suspend_trash_limits(began).unwrap();
-    drop(fixture.store);
-    fixture.store = open(fixture.dir.path());
-    // The reserve is 1 GiB.
-    for (at, free) in [("/low", 3 << 29), ("/full", 3 << 28)] {
-        let space = Space::default().measured(free, 1 << 40);
-        fixture.store.adapt_to(space).unwrap();
-        fixture.delete(at);
+    // Partitions arrive in any order.
+    for (count, (at, index)) in (1..).zip(keys.into_iter().zip([2, 0, 1])) {
+        let batch = LinkedBatch {
+            link,
+            index,
+            is_last: index == 2,
+        };
+        let request = Some(batch.request());
+        (fixture.writer)
+            .write(&mut fixture.store, at, Change::Tombstone, request)
+            .unwrap();
+        drop(fixture.store);
+        fixture.store = open(fixture.dir.path());
+        let changes: BTreeSet<_> = fixture.trash().iter().map(TrashedValue::change).collect();
+        assert_eq!(changes.len(), 1);
+        let choice = UndoChoice::Change(changes.into_iter().next().unwrap());
+        let all = Prefix::root().into();
+        let found = (fixture.store).choose_from_trash(&fixture.id(), &all, choice, None, 9);
+        let found = found.unwrap();
+        assert_eq!(
+            (found.chosen.len(), found.is_incomplete),
+            (count, count < 3)
+        );
     }
-    let trim_after = |millis| fixture.store.trim_trash(5_000, WallTime(began.0 + millis));
-    trim_after(599_999).unwrap();
-    assert_eq!(fixture.trashed_keys(), ["/ample", "/low"]);
-    trim_after(600_000).unwrap();
-    assert!(fixture.trash().is_empty());
 }
 
 fn undo_since(store: &RocksStore, id: &DatabaseId, since: WallTime) -> UndoValues {
-    let choice = UndoChoice::FirstSince(since);
+    let choice = UndoChoice::LastSince(since);
     let all = crdt::Prefix::root().into();
     store.choose_from_trash(id, &all, choice, None, 9).unwrap()
 }
@@ -220,9 +238,19 @@ fn undo_names_a_key_that_has_lost_a_different_value_after_the_chosen_one() {
         }
         fixture.delete(at);
     }
+    let entries = fixture.trash();
+    let first_of = |at| entries.iter().find(|lost| lost.key == key(at)).unwrap();
+    let other_values = |at| {
+        let choice = UndoChoice::Change(first_of(at).change());
+        let found =
+            (fixture.store).choose_from_trash(&fixture.id(), &key(at).into(), choice, None, 9);
+        found.unwrap().with_other_values
+    };
+    assert_eq!(other_values("/differs"), [key("/differs")]);
+    assert_eq!(other_values("/equal"), []);
     let found = undo_since(&fixture.store, &fixture.id(), WallTime(0));
     assert_eq!(found.chosen.len(), 2);
-    assert_eq!(found.with_other_values, [key("/differs")]);
+    assert_eq!(found.with_other_values, []);
     assert!(!found.is_incomplete);
 }
 

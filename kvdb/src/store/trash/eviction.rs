@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use crdt::{DatabaseId, WallTime};
 use kvdb_proto::format::layout::Family;
 use kvdb_proto::internal::trash::{
-    DISK_SHARE, Queue, QueuedEntry, TrashKeys, TrashPurge, TrashTotals, TrashedValue,
+    DISK_SHARE, MAX_AGE_MS, Queue, QueuedEntry, TrashKeys, TrashPurge, TrashTotals, TrashedValue,
     encode_horizon,
 };
 
@@ -27,12 +27,33 @@ pub(super) fn sum(trashes: &Trashes) -> TrashTotals {
     all
 }
 
-/// The oldest entry of a queue on the disk.
-pub(super) struct OldestEntry {
+/// A database's queue during one trim.
+struct TrimmedQueue {
     database: DatabaseId,
-    pub(super) lost_at: WallTime,
-    /// The time of the oldest entry of any other database.
-    runner_up: WallTime,
+    queue: Queue,
+    bytes: u64,
+    /// The key of the last protected entry that the trim has passed.
+    passed: Option<Vec<u8>>,
+}
+
+impl TrimmedQueue {
+    fn new(database: DatabaseId, queue: Queue, totals: &TrashTotals) -> Self {
+        Self {
+            database,
+            queue,
+            bytes: totals.of(queue).bytes,
+            passed: None,
+        }
+    }
+}
+
+/// The size of an eviction.
+#[derive(Clone, Copy)]
+enum Amount {
+    /// The entries that were lost before this time.
+    Before(WallTime),
+    /// At least this many bytes.
+    Bytes(u64),
 }
 
 impl RocksStore {
@@ -56,7 +77,7 @@ impl RocksStore {
         Ok(trashes)
     }
 
-    pub(super) fn trash_limit(&self) -> Result<u64, StoreError> {
+    pub(crate) fn trash_limit(&self) -> Result<u64, StoreError> {
         let (_, total) = crate::fs::capacity(self.path()).map_err(StoreError::directory)?;
         Ok(if total == 0 {
             u64::MAX
@@ -70,15 +91,13 @@ impl RocksStore {
         self.0.trash.has_grown.load(Relaxed)
     }
 
-    /// Applies the limits, and evicts at least `shortfall` bytes if there are that many. Evicts nothing while the limits are suspended.
+    /// Applies the limits, and evicts at least `shortfall` bytes if there are that many.
     pub(crate) fn trim_trash(&self, shortfall: u64, now: WallTime) -> Result<(), StoreError> {
         if !self.has_trash() {
             return Ok(());
         }
         self.clear_leftovers()?;
-        if self.0.trash.are_limits_suspended(now) {
-            return Ok(());
-        }
+        super::links::forget_old(&self.0.inner, now)?;
         self.0.trash.has_grown.store(false, Relaxed);
         let limit = self.trash_limit()?;
         if shortfall == 0 {
@@ -104,88 +123,135 @@ impl RocksStore {
         limit: u64,
         now: WallTime,
     ) -> Result<(), StoreError> {
-        let mut trashes = self.trashes()?;
-        for queue in Queue::ALL {
-            while !self.is_stopping()
-                && let Some(oldest) = self.oldest_entry(&trashes, queue)?
-            {
-                let mut all = sum(&trashes);
-                let must_evict = |lost: &TrashedValue| {
-                    let must = all.must_evict(queue, lost.lost_at, limit, now);
-                    all.remove(lost);
-                    must
-                };
-                if self.evict(&oldest, queue, must_evict)? == 0 {
-                    break;
+        self.trim_trash_before(&TrashTotals::default(), limit, now)
+    }
+
+    /// Trims the trash so that it stays within the limits once `incoming` has arrived.
+    pub(super) fn trim_trash_before(
+        &self,
+        incoming: &TrashTotals,
+        limit: u64,
+        now: WallTime,
+    ) -> Result<(), StoreError> {
+        let oldest_kept = WallTime(now.0.saturating_sub(MAX_AGE_MS));
+        for (database, (_, totals)) in self.trashes()? {
+            for queue in Queue::ALL {
+                if totals.of(queue).entries > 0 && totals.of(queue).since_ms < oldest_kept.0 {
+                    let mut trimmed = TrimmedQueue::new(database, queue, &totals);
+                    self.evict(&mut trimmed, Amount::Before(oldest_kept))?;
                 }
-                trashes = self.trashes()?;
+            }
+        }
+        for queue in Queue::ALL {
+            let trashes = self.trashes()?;
+            let mut all = sum(&trashes);
+            all.include(incoming);
+            let excess = all.excess(queue, limit);
+            if excess > 0 {
+                self.evict_from_largest(&trashes, queue, excess)?;
             }
         }
         Ok(())
     }
 
-    pub(super) fn oldest_entry(
+    /// Evicts `excess` bytes from a queue, always from the database that has the most there.
+    fn evict_from_largest(
         &self,
         trashes: &Trashes,
         queue: Queue,
-    ) -> Result<Option<OldestEntry>, StoreError> {
-        let mut heads = Vec::new();
-        for (database, (numbers, totals)) in trashes {
-            if totals.of(queue).entries > 0
-                && let Some(first) = self.queued(*numbers, totals, queue).next().transpose()?
-            {
-                heads.push((first.lost_at, *database));
-            }
-        }
-        heads.sort_unstable();
-        Ok(heads.first().map(|&(lost_at, database)| OldestEntry {
-            database,
-            lost_at,
-            runner_up: heads.get(1).map_or(WallTime(u64::MAX), |(time, _)| *time),
-        }))
-    }
-
-    fn queued(
-        &self,
-        numbers: CopyNumbers,
-        totals: &TrashTotals,
-        queue: Queue,
-    ) -> impl Iterator<Item = Result<QueuedEntry, StoreError>> {
-        let range = TrashKeys(numbers.values).queue(queue, totals.of(queue).since_ms);
-        self.0
-            .inner
-            .scan(Family::Values, range, |key, _| QueuedEntry::decode(key))
-    }
-
-    /// Evicts one batch from the database with the oldest entry, and returns the number of entries.
-    fn evict(
-        &self,
-        oldest: &OldestEntry,
-        queue: Queue,
-        mut must_evict: impl FnMut(&TrashedValue) -> bool,
-    ) -> Result<u64, StoreError> {
-        /// Databases whose losses alternate take turns by this much, rather than by single entries.
-        const TURN_MS: u64 = 1_000;
-        let _no_commit = self.0.buffers.lock();
-        let Ok(numbers) = self.numbers(&oldest.database) else {
-            return Ok(0);
-        };
-        let mut sweep = Sweep::new(&self.0.inner, oldest.database, *numbers)?;
-        let totals = sweep.trash.totals;
-        let mut evicted = 0;
-        for queued in self.queued(*numbers, &totals, queue).take(BATCH_RECORDS) {
-            let QueuedEntry { lost_at, dot, key } = queued?;
-            let Some(lost) = sweep.trash.find(&key, &dot)? else {
-                continue;
-            };
-            if lost_at.0 > oldest.runner_up.0.saturating_add(TURN_MS) || !must_evict(&lost) {
+        mut excess: u64,
+    ) -> Result<(), StoreError> {
+        /// Databases of equal size take turns by this fraction of it, rather than by single entries.
+        const TURN_SHARE: u64 = 32;
+        let of_each = trashes.iter();
+        let mut queues: Vec<_> = of_each
+            .map(|(database, (_, totals))| TrimmedQueue::new(*database, queue, totals))
+            .collect();
+        while excess > 0 {
+            queues.sort_by_key(|it| it.bytes);
+            let Some(mut largest) = queues.pop() else {
                 break;
+            };
+            let lead = largest.bytes - queues.last().map_or(0, |it| it.bytes);
+            let turn = excess.min(lead + largest.bytes / TURN_SHARE).max(1);
+            let evicted = self.evict(&mut largest, Amount::Bytes(turn))?;
+            excess = excess.saturating_sub(evicted);
+            if evicted >= turn {
+                queues.push(largest);
             }
-            sweep.evict(&lost)?;
-            sweep.trash.totals.starts_at(queue, lost_at);
-            evicted += 1;
         }
-        sweep.write(self).map(|()| evicted)
+        Ok(())
+    }
+
+    /// When the oldest entry on the disk was lost.
+    pub(super) fn oldest_loss(&self, trashes: &Trashes) -> Result<Option<WallTime>, StoreError> {
+        let mut times = Vec::new();
+        for (numbers, totals) in trashes.values() {
+            for queue in Queue::ALL {
+                if totals.of(queue).entries > 0 {
+                    let range = TrashKeys(numbers.values).queue(queue, totals.of(queue).since_ms);
+                    let decode = |key: &[u8], _: &[u8]| QueuedEntry::decode(key);
+                    let first = self.0.inner.scan(Family::Values, range, decode).next();
+                    times.extend(first.transpose()?.map(|it| it.lost_at));
+                }
+            }
+        }
+        Ok(times.into_iter().min())
+    }
+
+    /// Evicts a queue's oldest entries, except those that an undo protects, and returns their bytes.
+    fn evict(&self, trimmed: &mut TrimmedQueue, amount: Amount) -> Result<u64, StoreError> {
+        let database = trimmed.database;
+        let queue = trimmed.queue;
+        let mut evicted = 0;
+        let mut has_more = true;
+        while has_more && !self.is_stopping() {
+            let _no_commit = self.0.buffers.lock();
+            let Ok(numbers) = self.numbers(&database) else {
+                break;
+            };
+            let mut sweep = Sweep::new(&self.0.inner, database, *numbers)?;
+            let since_ms = sweep.trash.totals.of(queue).since_ms;
+            let mut range = TrashKeys(numbers.values).queue(queue, since_ms);
+            if let Some(passed) = &trimmed.passed {
+                range.start = range.start.max([passed, &[0][..]].concat());
+            }
+            let decode = |key: &[u8], _: &[u8]| Ok((key.to_vec(), QueuedEntry::decode(key)?));
+            let records = self.0.inner.scan(Family::Values, range, decode);
+            has_more = false;
+            for (record, count) in records.zip(1..=BATCH_RECORDS) {
+                let (at, QueuedEntry { lost_at, dot, key }) = record?;
+                if trimmed.passed.is_none() {
+                    sweep.trash.totals.starts_at(queue, lost_at);
+                }
+                match amount {
+                    Amount::Before(time) if lost_at >= time => break,
+                    Amount::Bytes(bytes) if evicted >= bytes => break,
+                    _ => has_more = count == BATCH_RECORDS,
+                }
+                if !self.0.trash.protections.protects(&database, &key, &dot)
+                    && let Some(lost) = sweep.trash.find(&key, &dot)?
+                {
+                    sweep.evict(&lost)?;
+                    evicted += lost.cost();
+                } else {
+                    trimmed.passed = Some(at);
+                }
+            }
+            sweep.write(self)?;
+        }
+        trimmed.bytes = trimmed.bytes.saturating_sub(evicted);
+        Ok(evicted)
+    }
+
+    /// Whether a database's trash is large enough to justify a rewrite of the files once it is emptied.
+    pub(crate) fn has_large_trash(&self, database: &DatabaseId) -> Result<bool, StoreError> {
+        const MIN_BYTES: u64 = 1 << 20;
+        /// A rewrite may move all of the store's large values.
+        const MAX_MOVED_RATIO: u64 = 100;
+        let keys = TrashKeys(self.numbers(database)?.values);
+        let (live, _) = self.blob_bytes()?;
+        Ok(totals(&self.0.inner, keys)?.bytes() >= MIN_BYTES.max(live / MAX_MOVED_RATIO))
     }
 
     /// Durably removes a database's entries, and returns their number.

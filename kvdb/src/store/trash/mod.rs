@@ -6,21 +6,24 @@
 mod edits;
 mod eviction;
 pub(super) mod gap;
+mod links;
+mod protection;
 mod reads;
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-use crdt::{Durability, VersionVector, WallTime, WriteSet};
+use crdt::{VersionVector, WriteSet};
 use kvdb_proto::engine::internal::{Level, Space};
 use kvdb_proto::format::layout::{Family, Writer};
 use kvdb_proto::internal::trash::{
-    TRASH_SWITCH, TrashKeys, TrashPurge, decode_horizon, decode_suspension, encode_horizon,
-    is_suspended,
+    TRASH_SWITCH, TrashKeys, TrashPurge, UnlinkedDeletes, decode_horizon, encode_horizon,
 };
 use parking_lot::Mutex;
 use rocksdb::WriteBatch;
 
 pub(super) use edits::TrashEdits;
+pub(super) use links::LinkedChanges;
+pub use protection::{TrashTooSmall, UndoId, UndoPlan, UndoProtection};
 pub use reads::{TrashPosition, TrashUsage, UndoValues};
 
 use super::catalog::CopyNumbers;
@@ -35,39 +38,27 @@ pub(super) struct TrashState {
     is_on: AtomicBool,
     /// The disk has less than twice its reserve free.
     is_short: AtomicBool,
-    /// The disk refuses puts.
-    is_full: AtomicBool,
     /// Entries were added since the last trim.
     has_grown: AtomicBool,
-    /// When an undo last suspended the limits.
-    suspended_at: Mutex<Option<WallTime>>,
+    pub(super) protections: protection::Protections,
+    unlinked: Mutex<UnlinkedDeletes>,
 }
 
 impl TrashState {
     pub(super) fn load(inner: &Inner, space: Space) -> Result<Self, StoreError> {
         let state = Self::default();
-        let switch = inner.get(Family::Catalog, &TRASH_SWITCH, decode_suspension)?;
+        let switch = inner.get(Family::Catalog, &TRASH_SWITCH, |_| Ok(()))?;
         state.is_on.store(switch.is_some(), Relaxed);
-        *state.suspended_at.lock() = switch.flatten();
         state.adapt_to(space);
         Ok(state)
     }
 
     pub(super) fn adapt_to(&self, space: Space) {
         self.is_short.store(space.level >= Level::Low, Relaxed);
-        self.is_full.store(space.level >= Level::Full, Relaxed);
     }
 
     pub(super) fn is_recording(&self) -> bool {
-        if !self.is_on.load(Relaxed) || self.is_full.load(Relaxed) {
-            return false;
-        }
-        !self.is_short.load(Relaxed) || self.are_limits_suspended(wall_time())
-    }
-
-    fn are_limits_suspended(&self, now: WallTime) -> bool {
-        let suspended_at = *self.suspended_at.lock();
-        suspended_at.is_some_and(|began| is_suspended(began, now))
+        self.is_on.load(Relaxed) && !self.is_short.load(Relaxed)
     }
 
     pub(super) fn note_growth(&self) {
@@ -78,22 +69,6 @@ impl TrashState {
 impl RocksStore {
     pub(crate) fn has_trash(&self) -> bool {
         self.0.trash.is_on.load(Relaxed)
-    }
-
-    /// Suspends the limits for a while. The record is as durable as the commits that follow it.
-    pub(crate) fn suspend_trash_limits(&self, now: WallTime) -> Result<(), StoreError> {
-        if !self.has_trash() {
-            return Ok(());
-        }
-        *self.0.trash.suspended_at.lock() = Some(now);
-        let inner = &self.0.inner;
-        let mut batch = WriteBatch::default();
-        batch.put_cf(
-            inner.family(Family::Catalog),
-            TRASH_SWITCH,
-            Writer::default().version().u64(now.0).bytes(),
-        );
-        inner.write(batch, Durability::Buffered)
     }
 
     /// Records that the trash of a restored store lacks the losses since its backup.

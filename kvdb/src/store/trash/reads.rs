@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use crdt::{DatabaseId, Dot, Key, KeyRange, Order, WallTime};
 use kvdb_proto::format::layout::Family;
-use kvdb_proto::internal::trash::{Queue, TrashKeys, TrashedValue, UndoChoice};
+use kvdb_proto::internal::trash::{TrashKeys, TrashedValue, UndoChoice};
 use kvdb_proto::purge::Selection;
 
 use super::eviction::sum;
@@ -189,8 +189,14 @@ impl RocksStore {
             page.push(chosen);
         }
         let gap = super::gap::end(&self.0.inner, view.numbers.number);
+        let link = match choice {
+            UndoChoice::Change(change) => change.link(),
+            _ => None,
+        };
+        let unfinished = link.map(|link| super::links::unfinished(&self.0.inner, link));
+        let lacks_batches = unfinished.transpose()?.flatten().is_some();
         Ok(UndoValues {
-            is_incomplete: gap.is_some_and(|gap| choice.may_miss(&page.entries, gap)),
+            is_incomplete: lacks_batches || choice.may_miss(&page.entries, gap),
             chosen: page.entries,
             with_other_values,
         })
@@ -201,10 +207,6 @@ impl RocksStore {
         let trashes = self.trashes()?;
         let totals = sum(&trashes);
         let limit_bytes = self.trash_limit()?;
-        let mut times = Vec::new();
-        for queue in Queue::ALL {
-            times.extend(self.oldest_entry(&trashes, queue)?.map(|it| it.lost_at));
-        }
         let is_short = self.0.trash.is_short.load(Relaxed);
         Ok(TrashUsage {
             entries: totals.entries(),
@@ -215,7 +217,7 @@ impl RocksStore {
             } else {
                 totals.available(limit_bytes)
             },
-            oldest: times.into_iter().min(),
+            oldest: self.oldest_loss(&trashes)?,
         })
     }
 }
