@@ -158,7 +158,10 @@ impl Group {
         group.refresh(host);
         let none = VersionVector::default();
         let merged = host.copy.map_or(&none, |copy| &copy.merged);
-        if earlier.is_none() || merged.is_empty() || group.first_blocks().are_awaited_by(merged) {
+        let mut admissions = roster.changes_of(&me).filter(|change| change.step == 0);
+        let is_new_admission =
+            earlier.is_none_or(|it| admissions.any(|new| !it.roster().changes.contains(new)));
+        if is_new_admission || merged.is_empty() || group.first_blocks().are_awaited_by(merged) {
             group.record.first_blocks = FirstBlocks::of(group.target(), merged);
         }
         Ok(group)
