@@ -288,6 +288,10 @@ impl World {
             Operation::Misbehave => {
                 self.groups.node(id).is_rogue ^= true;
                 self.groups.moves.arrivals.remove(&id);
+                if self.groups.group(id).is_none() {
+                    // Without an admission, a rogue node states that it has its first copy.
+                    self.observe_admission(id, &VersionVector::default(), &[]);
+                }
                 self.audit_brought(id);
                 self.apply_rules(id);
                 self.groups.node(id).is_rogue.then_some("group_rogue")?
