@@ -92,7 +92,7 @@ pub mod internal {
     }
 
     pub use crate::access::edge::{EdgeRules, EvictionState, OmissionRule, Scope, SiteRule};
-    pub use crate::access::groups::{FirstBlocks, GroupRules, Owner, StreamNumber, Subscribers};
+    pub use crate::access::groups::{GroupRules, Owner, StreamNumber, Subscribers, WantedBlocks};
     pub use crate::access::relaying::{Permit, RELAY_LOGIN};
     pub use crate::dead_values::last_dead_value;
     pub use crate::discovery::failure::{DialCause, find_lookup_failure, lookup_failure};

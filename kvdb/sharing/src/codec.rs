@@ -42,10 +42,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use crdt::VersionVector;
 use kvdb_proto::PeerId;
+use kvdb_proto::internal::WantedBlocks;
 
 use super::abridged::AbridgedRoster;
 use super::declaration::{CopyReview, Declaration, SignedDeclaration};
 use super::dispute::{Dispute, Disputes, MAX_DISPUTES};
+use super::first_copy::Entrance;
 use super::issuer::{IssuedTicket, StoredTicket};
 use super::record::{Phase, Record};
 use super::revocation::{MAX_REVOCATIONS, Revocation, Revocations, Revoked};
@@ -57,7 +59,6 @@ use super::{
     Charter, GroupId, MAX_CHANGES, MAX_CUTOFFS, Presence, Right, Roster, SubscriptionState, Ticket,
     TicketRefusal,
 };
-use kvdb_proto::internal::FirstBlocks;
 use kvdb_proto::internal::admission::{
     InvitationId, InvitationProof, InvitationSecret, MemberName,
 };
@@ -216,6 +217,7 @@ encodings! { |self, value, out, input|
     Standard => InvitationId, 1, "an id".write(value, out), "an id".read(input)?;
     Standard => InvitationSecret, 1, "a secret".write(value, out), "a secret".read(input)?;
     Standard => Option<MemberName>, 1, "a name".write(value, out), "a name".read(input)?;
+    Standard => WantedBlocks, 1, out.uint(value.encode()), WantedBlocks::decode(input.uint("the wanted blocks")?);
     Standard => VersionVector, 1, FlatVector.write(value, out), FlatVector.read(input)?;
     Standard => Option<VersionVector>, 1, AT_MOST_ONE.write(&value.as_slice().to_vec(), out),
         Field::<Vec<VersionVector>>::read(&AT_MOST_ONE, input)?.pop();
@@ -257,11 +259,12 @@ records! {
     CopyReview [term: Capped("a term"), heard: CHANGE_IDS, cutoffs: CUTOFFS, heard_at, at_removal: Map("writers", MAX_CHANGES, Standard, Standard)];
     Ticket [secret, group: "a group", database: "a name", generation: "a generation", read_only: "a right", issuer, addresses: ADDRESSES, extension: Tail(Variant), charter: Omitted];
     StoredTicket [id, verifier: "a verifier", right: RIGHT, expires_ms: "an expiry", uses: Omitted];
+    Entrance [blocks: "a count", wanted];
     Uses [limit: "a count", bearers: Set("bearers", MAX_USES as usize, Standard)];
     Record [
         version: OneOf("a version", &[0, 1, 2, 3, RECORD_VERSION]), id: "a group", name: "a name", generation: "a generation",
         phase: OneOf("a phase", &PHASES), target, tickets: List("tickets", MAX_INVITATIONS, Standard), roster, review: Omitted, disputes: Omitted, arrival: Omitted, inherited_relays: Omitted,
-        given_addresses: Omitted, first_blocks: Omitted, used_ticket: Omitted
+        given_addresses: Omitted, entrance: Omitted, used_ticket: Omitted
     ];
 }
 
@@ -305,7 +308,7 @@ impl Record {
             ADDRESSES.encode(&self.inherited_relays),
             USES.encode(&uses),
             GIVEN_ADDRESSES.encode(&self.given_addresses),
-            Standard.encode(&self.first_blocks.0),
+            Standard.encode(&self.entrance),
             Tail(Standard).encode(&self.used_ticket),
         ];
         parts.concat().into()
@@ -333,9 +336,9 @@ impl Record {
                 ticket.uses = uses.get(&ticket.id).cloned();
             }
             record.given_addresses = GIVEN_ADDRESSES.read(&mut input)?;
-            record.first_blocks = FirstBlocks(Standard.read(&mut input)?);
-        } else {
-            record.first_blocks = FirstBlocks::of(&record.target, &VersionVector::default());
+            record.entrance = Standard.read(&mut input)?;
+        } else if !record.target.is_empty() {
+            record.entrance = Entrance::EMPTY;
         }
         record.used_ticket = Tail(Standard).read(&mut input)?;
         input.finish()?;

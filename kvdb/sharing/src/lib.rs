@@ -21,6 +21,7 @@ mod departure;
 mod dispute;
 mod error;
 mod exchange;
+mod first_copy;
 mod forwarding;
 mod issuer;
 mod machine;

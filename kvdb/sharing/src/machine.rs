@@ -4,13 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use crdt::{DatabaseId, DatabaseName, Signer, Verifier, VersionVector};
-use kvdb_proto::internal::{FirstBlocks, GroupRules, Owner, StreamNumber, Subscribers};
+use crdt::{DatabaseId, DatabaseName, Signer, Verifier, VersionVector, WallTime};
+use kvdb_proto::internal::{GroupRules, Owner, StreamNumber, Subscribers, WantedBlocks};
 use kvdb_proto::replication::internal::PeerStates;
 use kvdb_proto::{Multiaddr, PeerId};
 
 use super::declaration::{CopyReview, LocalCopy, block_rules};
 use super::exchange::{Outcome, Relation, RosterCall, RosterExchange};
+use super::first_copy::Entrance;
 use super::forwarding::{FEW_PEERS, Forwarding};
 use super::record::{Phase, Record};
 use super::rollback::{Rollback, RollbackState};
@@ -48,6 +49,8 @@ pub struct Group {
     forwarding: Forwarding,
     rollback: RollbackState,
     search: Search,
+    /// What this node may get as blocks, as of the last [`Self::refresh`].
+    wanted: WantedBlocks,
 }
 
 #[expect(clippy::missing_errors_doc, reason = "`GroupError` gives the causes")]
@@ -60,6 +63,7 @@ impl Group {
     fn with_record(me: PeerId, record: Record) -> Self {
         Self {
             me,
+            wanted: record.entrance.wanted,
             record,
             exchanges: BTreeMap::new(),
             forwarding: Forwarding::default(),
@@ -135,7 +139,7 @@ impl Group {
                 ..earlier.record.review.clone()
             };
             record.arrival.clone_from(&earlier.record.arrival);
-            record.first_blocks = earlier.record.first_blocks.clone();
+            record.entrance = earlier.record.entrance;
             group.exchanges = kept.exchanges.clone();
             group.rollback = kept.rollback.clone();
             if was_writer && is_valid(&kept) {
@@ -156,13 +160,17 @@ impl Group {
         group.record.target = target;
         group.record.used_ticket = Some(ticket.id());
         group.refresh(host);
-        let none = VersionVector::default();
-        let merged = host.copy.map_or(&none, |copy| &copy.merged);
         let mut admissions = roster.changes_of(&me).filter(|change| change.step == 0);
         let is_new_admission =
             earlier.is_none_or(|it| admissions.any(|new| !it.roster().changes.contains(new)));
-        if is_new_admission || merged.is_empty() || group.first_blocks().are_awaited_by(merged) {
-            group.record.first_blocks = FirstBlocks::of(group.target(), merged);
+        if is_new_admission || group.wanted == WantedBlocks::None {
+            let has_target = |copy: &LocalCopy| copy.merged.dominates(group.target());
+            group.wanted = if host.copy.is_some_and(has_target) {
+                WantedBlocks::Since(WallTime(host.now_ms))
+            } else {
+                WantedBlocks::None
+            };
+            group.record.entrance = Entrance::new(&me, host.copy, group.wanted);
         }
         Ok(group)
     }
@@ -193,17 +201,18 @@ impl Group {
             id,
             roster,
             review,
-            first_blocks,
+            entrance,
             ..
         } = &mut self.record;
         review.recover_cutoffs(roster, &me);
         // Each step below reads the previous step's declaration from the roster, so the node declares after every step.
         roster.declare(id, me, review.declaration(host.copy.is_some()), host);
-        let Some(copy) = host.copy else { return };
         // A readmission can arrive in a roster, before the node has joined again.
         if roster.right(&me) == Some(Right::Removed) || review.has_unheard_removal(roster, &me) {
-            *first_blocks = FirstBlocks::after(&bounded(&copy.merged));
+            *entrance = Entrance::new(&me, host.copy, WantedBlocks::None);
         }
+        self.wanted = entrance.wanted_with(&me, host.copy);
+        let Some(copy) = host.copy else { return };
         review.update_cutoffs(roster, &me, copy);
         roster.declare(id, me, review.declaration(true), host);
         if self.rollback != RollbackState::Running {
@@ -226,6 +235,7 @@ impl Group {
     pub fn has_links_of(&self, other: &Self) -> bool {
         self.streams().eq(other.streams())
             && self.search == other.search
+            && self.wanted == other.wanted
             && self.is_rolling_back() == other.is_rolling_back()
     }
 
@@ -306,9 +316,9 @@ impl Group {
         &self.record.target
     }
 
-    /// Shows whether this node has its first copy.
-    pub fn first_blocks(&self) -> &FirstBlocks {
-        &self.record.first_blocks
+    /// What this node may get as blocks.
+    pub fn wanted_blocks(&self) -> WantedBlocks {
+        self.wanted
     }
 
     /// The blocks that a writer had when it heard of this node's removal, if the writer has reported them.
@@ -396,7 +406,7 @@ impl Group {
                 owner => owner.map(Owner::Peer),
             },
             arrival: self.record.arrival.clone(),
-            first_blocks: self.first_blocks().clone(),
+            wanted: self.wanted,
             awaits_movers_until: self.roster().charter.awaits_movers_until(),
             ..block_rules(self.roster())
         };
@@ -575,9 +585,8 @@ impl Group {
     pub fn leave(&mut self, kept: &VersionVector, host: &Host<'_>) {
         self.record.phase = Phase::Leaving;
         self.record.target = bounded(kept);
-        if !kept.is_empty() {
-            self.record.first_blocks = FirstBlocks::of(self.target(), &VersionVector::default());
-        }
+        self.record.entrance = Entrance::EMPTY;
+        self.wanted = WantedBlocks::None;
         self.exchanges.clear();
         self.search = Search::default();
         self.tickets().void_all(host);
@@ -936,7 +945,12 @@ impl Group {
     /// causes no work for the group.
     pub fn routine_blocks(&self, copy: &LocalCopy) -> VersionVector {
         let has_target = *self.target() != VersionVector::default();
-        let last = |(id, seq)| (id, if has_target { seq } else { u64::MAX });
+        let ends_first_copy =
+            |id| self.wanted != WantedBlocks::All && copy.authors.get(&id) != Some(&self.me);
+        let last = |(id, seq)| {
+            let is_watched = has_target || ends_first_copy(id);
+            (id, if is_watched { seq } else { u64::MAX })
+        };
         let all = copy.merged.iter().map(last).collect();
         let mut routine = copy.counted(&all, &block_rules(self.roster()));
         // A writer or a removed node never rolls back, so all blocks of its copy are routine.

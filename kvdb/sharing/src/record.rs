@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crdt::{DatabaseName, VersionVector};
-use kvdb_proto::internal::FirstBlocks;
 use kvdb_proto::internal::admission::InvitationId;
 use kvdb_proto::{Multiaddr, PeerId};
 
 use super::codec::RECORD_VERSION;
 use super::declaration::CopyReview;
 use super::dispute::Disputes;
+use super::first_copy::Entrance;
 use super::issuer::StoredTicket;
 use super::{GroupId, Right, Roster};
 
@@ -32,8 +32,7 @@ pub(crate) struct Record {
     pub(crate) phase: Phase,
     /// Blocks that the group is known to have, and that this node must fetch. Cleared once this node has them.
     pub(crate) target: VersionVector,
-    /// Shows whether this node has had a first copy since it was last admitted, or returned.
-    pub(crate) first_blocks: FirstBlocks,
+    pub(crate) entrance: Entrance,
     pub(crate) tickets: Vec<StoredTicket>,
     pub(crate) roster: Roster,
     pub(crate) review: CopyReview,
@@ -58,7 +57,7 @@ impl Record {
             generation,
             phase: Phase::Subscribed,
             target: VersionVector::default(),
-            first_blocks: FirstBlocks::default(),
+            entrance: Entrance::default(),
             tickets: Vec::new(),
             roster,
             review: CopyReview::default(),

@@ -258,14 +258,14 @@ impl World {
                 .iter()
                 .filter_map(|(peer, it)| Some((*peer, it.stream?)))
                 .collect();
-            let first_blocks = node.group.as_ref().map(Group::first_blocks);
+            let wanted = node.group.as_ref().map_or_default(Group::wanted_blocks);
             rules.share(
                 database,
                 Subscribers {
                     peers,
                     writers,
                     exchanged,
-                    first_blocks: first_blocks.cloned().unwrap_or_default(),
+                    wanted,
                     ..Subscribers::default()
                 },
             );

@@ -74,6 +74,30 @@ fn upgraded_reader_carries_writes_to_a_writer_of_the_last_release_whose_copy_is_
 }
 
 #[test]
+fn reader_carries_writes_to_a_node_whose_first_copy_lacked_all_of_its_admitters_blocks() {
+    let [mut a, mut b, mut c, hub] = peers(["a", "b", "c", "hub"]);
+    form(&[&a, &b]);
+    subscribe(&hub, &ok(&a, "share notes --read-only"));
+    wait_synced(&[&a, &b, &hub]);
+    ok(&a, "pause notes");
+    ok(&a, "put /lost x");
+    ok(
+        &c,
+        &format!("subscribe {} --no-wait", ok(&a, "share notes")),
+    );
+    a.kill();
+    ok(&b, "put /1 x");
+    wait_keys(&[&c], "1");
+    wait_synced(&[&b, &c, &hub]);
+    c.stop();
+    ok(&b, "put /2 x");
+    wait_keys(&[&hub], "1 2");
+    b.stop();
+    start(&mut c);
+    wait_keys(&[&c], "1 2");
+}
+
+#[test]
 fn status_names_both_writers_if_one_lacks_a_write_from_before_the_reader() {
     let [mut a, mut b, mut hub] = peers(["a", "b", "hub"]);
     form(&[&a, &b]);

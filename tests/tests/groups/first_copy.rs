@@ -127,6 +127,41 @@ fn readmitted_subscriber_gets_no_value_that_was_deleted_while_it_was_removed() {
 }
 
 #[test]
+fn node_gets_no_deleted_value_that_its_admitter_had_not_received() {
+    for is_readmitted in [false, true] {
+        let [mut a, mut b, mut late] = peers(["a", "b", "late"]);
+        form(&[&a, &b]);
+        if is_readmitted {
+            subscribe(&late, &ok(&a, "share notes"));
+            ok(&a, "put /kept x --require 3 --deadline 1m");
+            ok(&a, "subscribers notes --remove late");
+            wait_seen(&b, &late, |subscriber| subscriber["right"] == "removed");
+        }
+        a.stop();
+        delete_password(&b, false);
+        ok(&b, "put /last x");
+        b.stop();
+        start(&mut a);
+        subscribe(&late, &ok(&a, "share notes"));
+        start(&mut b);
+        wait_keys(&[&late], "kept last");
+        late.stop();
+        assert!(!on_disk(&late.path("data"), PASSWORD.as_bytes()));
+    }
+}
+
+#[test]
+fn subscriber_that_left_an_empty_group_gets_no_deleted_value_at_its_return() {
+    let [a, mut b] = peers(["a", "b"]);
+    form(&[&a, &b]);
+    ok(&b, "unsubscribe notes");
+    delete_password(&a, false);
+    subscribe(&b, "notes");
+    wait_keys(&[&b], "kept");
+    assert_lacks_password(&mut b, true);
+}
+
+#[test]
 fn new_edge_replica_gets_no_deleted_value() {
     for is_large in [false, true] {
         let mut member = Node::new(program());

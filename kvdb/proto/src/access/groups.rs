@@ -21,32 +21,35 @@ pub enum Owner {
     Peer(PeerId),
 }
 
-/// The blocks by which a subscriber recognizes its first copy: it has that copy once it has any of them. Empty if the group had no blocks
-/// when it admitted the node.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct FirstBlocks(pub VersionVector);
+/// What a subscriber may get as blocks. It fetches rows for the rest.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum WantedBlocks {
+    /// It has its first copy.
+    #[default]
+    All,
+    /// It has no first copy, but lacked no block of its admitter at this time.
+    Since(WallTime),
+    /// It awaits its first copy.
+    None,
+}
 
-impl FirstBlocks {
-    /// Each writer's next block after those of `copy`.
-    pub fn after(copy: &VersionVector) -> Self {
-        let next = |(writer, seq): (ReplicaId, u64)| (writer, seq.saturating_add(1));
-        Self(copy.iter().map(next).collect())
-    }
-
-    /// Each writer's first block in `group` that `copy` lacks. If it lacks none, they are the group's first blocks, so that the node
-    /// awaits a first copy only if it loses this one.
-    pub fn of(group: &VersionVector, copy: &VersionVector) -> Self {
-        let lacked = group.beyond(copy);
-        if lacked.is_empty() {
-            return Self(group.iter().map(|(writer, _)| (writer, 1)).collect());
+impl WantedBlocks {
+    /// Its form in frames and records.
+    pub fn encode(self) -> u64 {
+        match self {
+            Self::None => 0,
+            Self::All => 1,
+            Self::Since(time) => time.0.max(2),
         }
-        let next = |(writer, _)| (writer, copy.get(&writer) + 1);
-        Self(lacked.iter().map(next).collect())
     }
 
-    /// Whether a node with these blocks still awaits its first copy.
-    pub fn are_awaited_by(&self, copy: &VersionVector) -> bool {
-        !self.0.is_empty() && self.0.iter().all(|(writer, seq)| copy.get(&writer) < seq)
+    /// Reverses [`Self::encode`].
+    pub fn decode(number: u64) -> Self {
+        match number {
+            0 => Self::None,
+            1 => Self::All,
+            time => Self::Since(WallTime(time)),
+        }
     }
 }
 
@@ -71,8 +74,8 @@ pub struct Subscribers {
     pub owner: Option<Owner>,
     /// The group's blocks when this node arrived, if its copy had others.
     pub arrival: Option<Arc<VersionVector>>,
-    /// Shows whether this node has its first copy.
-    pub first_blocks: FirstBlocks,
+    /// What this node may get as blocks.
+    pub wanted: WantedBlocks,
     /// In a group that was founded from another, the time until which nodes may still move in with their renewals.
     pub awaits_movers_until: Option<WallTime>,
 }

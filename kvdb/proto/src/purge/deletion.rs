@@ -5,8 +5,8 @@ use std::ops::Bound;
 use crdt::limits::MAX_OP_SUPERSEDED;
 use crdt::{Change, Dot, Key, KeyRange, LocalOp, Order, Prefix, Projection, Terms, View};
 
-/// Maximum keys in one batch.
-pub(crate) const BATCH_KEYS: usize = 1_024;
+use crate::trash::BATCH_KEYS;
+
 /// A batch ends once it names this many siblings.
 const BATCH_DOTS: usize = 16_384;
 

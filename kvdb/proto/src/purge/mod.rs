@@ -43,7 +43,6 @@ use crdt::{Backoff, DatabaseId, DatabaseName, Heads, VersionVector};
 
 use crate::PeerId;
 
-pub(crate) use deletion::BATCH_KEYS;
 pub use deletion::{Deletion, Selection};
 pub use job::{Step, StepResult};
 pub use machine::{Action, Job, PurgeMachine, Stored, StoredReplica, Target};

@@ -6,8 +6,9 @@
 use crdt::{Block, Change, ReplicaId, RequestId, WallTime, WriteSet};
 
 use super::{ChangeId, Extent};
-use crate::purge::BATCH_KEYS;
 
+/// The most keys in one batch of a prefix deletion.
+pub(crate) const BATCH_KEYS: usize = 1_024;
 /// The end of a linked request's id.
 const TAG: [u8; 3] = [0xde, 0x1e, 0x7e];
 /// The longest pause between two unlinked batches that may be one deletion.

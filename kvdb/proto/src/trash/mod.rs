@@ -23,6 +23,7 @@ use crdt::{Dot, Key, Stamp, VersionVector, WallTime};
 
 pub use change::{ChangeId, Extent};
 pub use limits::{DISK_SHARE, MAX_AGE_MS, MAX_OVERWRITTEN_BYTES, Queue, QueueTotals, TrashTotals};
+pub(crate) use link::BATCH_KEYS;
 pub use link::{DeleteBatch, Link, LinkedBatch, LinkedChange, UnlinkedDeletes};
 pub use losses::{LossTime, lost_by_commit, lost_by_join, skips_blocks};
 pub use records::{

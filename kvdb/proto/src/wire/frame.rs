@@ -12,7 +12,7 @@
 //! | 5 blocks | list of 1 to 4,096 blocks in merge order: 64 KiB, one larger block, or the blocks of one rebase |
 //! | 6 ack | bytes consumed in this session, changed durable entries `[writer, seq, …]` |
 //! | 8 error | code (1 version, 2 protocol, 3 limit), up to 512 bytes of text as a byte string |
-//! | 9 first copy | 1 if the sender awaits its first copy, else 0; a subscriber sends it before each have list |
+//! | 9 wanted | 0 if the sender awaits its first copy, 1 if it has that, or else the Unix ms from which it takes blocks as one; a subscriber sends it before each `have` |
 //! | 16 want | none, or to resume: boot id, view, chunks received, cursor |
 //! | 17 head | next chunk (0 for a different snapshot), head |
 //! | 18 chunk | boot id, view, number from 0, next cursor (empty at the end), chunk hash, chunk (about 256 KiB) |
@@ -44,6 +44,7 @@ use super::ranges::RangeFrame::{self, Ask, Parts, Refused};
 use super::ranges::{PARTS, REFUSAL, SPAN};
 use super::snapshot::END_REASON;
 use super::snapshot::SnapshotFrame::{self, Chunk, End, Head, Taken, Want};
+use crate::access::groups::WantedBlocks;
 use crate::codec::{
     self, Blob, List, Messages as _, OneOf, Standard, Valid, encodings, invalid, messages, records,
 };
@@ -143,13 +144,8 @@ pub enum Frame {
         /// Whether this is the last part.
         last: bool,
     },
-    /// A subscriber's statement about its own copy.
-    FirstCopy {
-        /// The database.
-        database: DatabaseId,
-        /// The sender has had no first copy since it was admitted.
-        is_awaited: bool,
-    },
+    /// What the sender, a subscriber, may get as blocks.
+    Wanted(DatabaseId, WantedBlocks),
     /// Blocks that the receiver lacks.
     Blocks {
         /// The database.
@@ -267,7 +263,7 @@ messages! { Frame:
         [database, consumed: "consumed bytes", durable: codec::entries(MAX_FRAME_ENTRIES)]
     7 (Self::Dropped(database)) [database]
     8 (Self::Error { code, text }) [code, text: Blob("an error text", MAX_ERROR_TEXT_BYTES)]
-    9 (Self::FirstCopy { database, is_awaited }) [database, is_awaited: "a flag"]
+    9 (Self::Wanted(database, wanted)) [database, wanted]
     16 (Self::Snapshot(database, Want(None))) [database]
     16 (Self::Snapshot(database, Want(Some(resume)))) [database, resume]
     17 (Self::Snapshot(database, Head { index, head }))
@@ -303,6 +299,9 @@ encodings! { |self, value, out, input|
             3 => ErrorCode::Limit,
             other => ErrorCode::Other(other),
         };
+    Standard => WantedBlocks, 1,
+        out.uint(value.encode()),
+        WantedBlocks::decode(input.uint("the wanted blocks")?);
 }
 
 const BLOCKS: List<Blob> = List("blocks", MAX_FRAME_BLOCKS, Blob("a block", MAX_BLOCK_BYTES));

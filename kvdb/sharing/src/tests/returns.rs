@@ -1,7 +1,7 @@
 //! Nodes that leave and return.
 
 use kvdb_proto::Multiaddr;
-use kvdb_proto::internal::RelayAddress;
+use kvdb_proto::internal::{RelayAddress, WantedBlocks};
 
 use super::*;
 
@@ -138,10 +138,7 @@ fn node_that_has_left_publishes_no_new_address_and_no_relay() {
 
 #[test]
 fn node_awaits_a_first_copy_after_each_admission_and_return() {
-    let awaits = |world: &World| {
-        let first_blocks = world.group(1).first_blocks();
-        first_blocks.are_awaited_by(&world.nodes[1].merged)
-    };
+    let awaits = |world: &World| world.group(1).wanted_blocks() == WantedBlocks::None;
     for hears_of_removal in [false, true] {
         let mut world = World::new(0);
         world.write(0);
@@ -169,10 +166,14 @@ fn node_awaits_a_first_copy_after_each_admission_and_return() {
 }
 
 #[test]
-fn node_that_joins_an_empty_group_awaits_no_first_copy() {
+fn node_that_joins_an_empty_group_wants_later_blocks_until_it_has_one() {
     let mut world = World::new(0);
-    world.admit(0, 1, Right::Read);
+    world.admit(0, 1, Right::Write);
+    world.write(1);
+    world.restart(1);
+    let wanted = world.group(1).wanted_blocks();
+    assert!(matches!(wanted, WantedBlocks::Since(_)));
     world.write(0);
-    let first_blocks = world.group(1).first_blocks();
-    assert!(!first_blocks.are_awaited_by(&VersionVector::default()));
+    world.settle(&[0, 1]);
+    assert_eq!(world.group(1).wanted_blocks(), WantedBlocks::All);
 }

@@ -18,10 +18,7 @@ pub(super) fn note_event(event: &Event) {
 pub(super) fn note_report(report: &Report) {
     match report {
         Report::Sync(StreamEvent::Frame(
-            Frame::Have { .. }
-            | Frame::FirstCopy { .. }
-            | Frame::HaveList { .. }
-            | Frame::Ack { .. },
+            Frame::Have { .. } | Frame::Wanted(..) | Frame::HaveList { .. } | Frame::Ack { .. },
         )) => {}
         _ => note_activity(),
     }

@@ -72,6 +72,11 @@ impl SyncMachine {
         let policy = Arc::clone(&self.access);
         for (database, current) in &policy.rules.groups.shared {
             let earlier = before.rules.groups.shared.get(database);
+            if earlier.is_some_and(|earlier| earlier.wanted != current.wanted) {
+                for id in self.ranked_sessions(database) {
+                    self.restate_wanted(id);
+                }
+            }
             if earlier.is_some_and(|earlier| {
                 current.writers != earlier.writers || current.cutoffs != earlier.cutoffs
             }) {

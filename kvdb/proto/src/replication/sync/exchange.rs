@@ -64,6 +64,7 @@ impl SyncMachine {
                 kind: HaveKind::Question,
                 summary,
             };
+            self.state_wanted(peer, database);
             self.send(peer, frame);
         } else {
             session.round.request = Request::Outdated;
@@ -124,6 +125,7 @@ impl SyncMachine {
                     kind: HaveKind::Answer,
                     summary: ours,
                 };
+                self.state_wanted(peer, database);
                 self.send(peer, frame);
             }
             HaveKind::Answer if session.round.request == Request::Idle => {
@@ -233,7 +235,7 @@ impl SyncMachine {
     }
 
     /// Sends the local version vector in parts, once per round.
-    fn send_list(&mut self, id: SessionId) {
+    pub(super) fn send_list(&mut self, id: SessionId) {
         let Some((session, local)) = with_local(self.sessions.get_mut(&id), &self.locals) else {
             return;
         };
@@ -252,7 +254,6 @@ impl SyncMachine {
             floor: floors.get(&replica).min(seq),
         };
         let all: Vec<HaveEntry> = local.vv().iter().map(entry).collect();
-        self.state_first_copy(peer, database);
         let parts = all.len().div_ceil(MAX_FRAME_ENTRIES).max(1);
         for part in 0..parts {
             let entries = all

@@ -161,6 +161,7 @@ impl SyncMachine {
             && !chunk.blocks.iter().any(counts)
             && !Defect::ReaderRelaysAll.is_active();
         session.sender.finish_read(chunk, revision, is_refused);
+        self.withhold_earlier_blocks(id);
         self.offer_rows(id);
         self.make_ready(id);
     }

@@ -3,7 +3,8 @@
 //! **The rule.** A *newcomer*, a peer without a first copy, gets no block. This node reports the withheld blocks as compacted, so a peer of
 //! any release fetches rows.
 //!
-//! A subscriber knows from its admission whether it is a newcomer, and states that in each round. Any other peer is one if it lacks the
+//! A subscriber knows from its admission whether it is a newcomer, and states that in each round. If it lacked nothing then, it is one only
+//! for a sender that has older blocks for it. Any other peer is one if it lacks the
 //! [start](Local::shares_start) of this node's history, and was not known before that start. Fleet members hold everything, and are never
 //! newcomers.
 
@@ -12,9 +13,10 @@ use std::collections::BTreeSet;
 use crdt::internal::Flaw;
 use crdt::{DatabaseId, VersionVector};
 
-use super::peer::READS_FIRST_COPY;
+use super::peer::READS_WANTED;
 use super::session::Session;
 use super::{Frame, Local, PeerId, Progress, SessionId, SyncMachine};
+use crate::access::groups::WantedBlocks;
 use crate::access::{Access, LocalRole};
 
 /// Whether a session's peer has its first copy.
@@ -39,17 +41,40 @@ impl FirstCopy {
 }
 
 impl SyncMachine {
-    /// States whether this node awaits its first copy, if it is a subscriber.
-    pub(super) fn state_first_copy(&mut self, peer: PeerId, database: DatabaseId) {
+    /// States what this node may get as blocks, if it is a subscriber.
+    pub(super) fn state_wanted(&mut self, peer: PeerId, database: DatabaseId) {
         if let Some(group) = self.access.rules.groups.shared.get(&database)
-            && let Some(local) = self.locals.get(&database)
-            && (self.peers.get(&peer)).is_some_and(|it| it.shares(READS_FIRST_COPY))
+            && (self.peers.get(&peer)).is_some_and(|it| it.shares(READS_WANTED))
         {
-            let frame = Frame::FirstCopy {
-                database,
-                is_awaited: group.first_blocks.are_awaited_by(local.vv()),
-            };
-            self.send(peer, frame);
+            self.send(peer, Frame::Wanted(database, group.wanted));
+        }
+    }
+
+    /// Runs when that has changed. A peer that withholds its blocks needs a round to resume.
+    pub(super) fn restate_wanted(&mut self, id: SessionId) {
+        let Some(session) = self.sessions.get(&id) else {
+            return;
+        };
+        let is_waiting = !session.is_synced() || session.refuses_rows;
+        self.state_wanted(session.peer, session.database);
+        if is_waiting {
+            self.schedule_round(id, self.now);
+        }
+    }
+
+    /// Runs after a log read. Makes a peer a newcomer if its first blocks would be older than its admission.
+    pub(super) fn withhold_earlier_blocks(&mut self, id: SessionId) {
+        if let Some(session) = self.sessions.get_mut(&id)
+            && let Some(WantedBlocks::Since(time)) = session.wanted
+            && let Some(local) = self.locals.get(&session.database)
+            && session.sender.has_queued_before(time)
+            && !Flaw::FirstCopyIsBlocks.is_active()
+        {
+            let sender = &mut session.sender;
+            sender.first_copy = FirstCopy::Awaited(local.vv().clone());
+            sender.restart(sender.assumed.clone(), local, self.now);
+            session.round.list_sent = false;
+            self.send_list(id);
         }
     }
 
@@ -62,6 +87,7 @@ impl SyncMachine {
             return false;
         };
         let is_newcomer = self.is_newcomer(session, local, theirs);
+        let lacks_copy = is_newcomer || matches!(session.wanted, Some(WantedBlocks::Since(_)));
         let next = match &session.sender.first_copy {
             FirstCopy::Unknown if is_newcomer && !theirs.dominates(local.vv()) => {
                 FirstCopy::Awaited(local.vv().clone())
@@ -69,7 +95,7 @@ impl SyncMachine {
             // The rows of a peer that is behind do not open the history, as long as this node can supply the rest.
             FirstCopy::Awaited(blocks)
                 if !theirs.dominates(blocks)
-                    && (is_newcomer || self.supplies_rows(&session.database)) =>
+                    && (lacks_copy || self.supplies_rows(&session.database)) =>
             {
                 return false;
             }
@@ -86,7 +112,7 @@ impl SyncMachine {
         let Session { peer, database, .. } = session;
         let is_early = (self.early.get(database)).is_some_and(|peers| peers.contains(peer));
         let inferred = !(local.shares_start(theirs) || is_early);
-        session.awaits_first_copy.unwrap_or(inferred)
+        (session.wanted).map_or(inferred, |wanted| wanted == WantedBlocks::None)
             && self.catch_up.options.is_some()
             && *self.access.of(peer) != Access::Member
             && !Flaw::FirstCopyIsBlocks.is_active()

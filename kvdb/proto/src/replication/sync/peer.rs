@@ -39,7 +39,7 @@ const READS_LINKS: u64 = 64;
 pub(super) const SPREADS: u64 = 128;
 pub(super) const READS_CHOSEN: u64 = 512;
 pub(super) const TAKES_WHOLE_REBASES: u64 = 1024;
-pub(super) const READS_FIRST_COPY: u64 = 2048;
+pub(super) const READS_WANTED: u64 = 2048;
 
 /// The stream with one peer.
 #[derive(Debug, Default)]
@@ -139,8 +139,8 @@ impl SyncMachine {
         let standalone = if self.spreads_blocks() { SPREADS } else { 0 };
         // A rebase that a link cannot carry in one frame falls back on the frames of a catch-up.
         let rebases = if rows == 0 { 0 } else { TAKES_WHOLE_REBASES };
-        let first_copies = if rows == 0 { 0 } else { READS_FIRST_COPY };
-        let optional = standby | rows | metered | standalone | rebases | first_copies;
+        let wanted = if rows == 0 { 0 } else { READS_WANTED };
+        let optional = standby | rows | metered | standalone | rebases | wanted;
         let features = READS_FORMAT_2 | READS_LINKS | optional;
         self.last_stream.0 += 1;
         let peer = Peer {
@@ -253,14 +253,11 @@ impl SyncMachine {
                     self.have_list(id, &entries, last);
                 }
             }
-            Frame::FirstCopy {
-                database,
-                is_awaited,
-            } => {
+            Frame::Wanted(database, wanted) => {
                 if let Some(id) = self.target(from, database)
                     && let Some(session) = self.sessions.get_mut(&id)
                 {
-                    session.awaits_first_copy = Some(is_awaited);
+                    session.wanted = Some(wanted);
                 }
             }
             Frame::Ack {

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use crdt::internal::ProposedBlocks;
 use crdt::internal::links::links_values;
 use crdt::mutation::{Mutation, active};
-use crdt::{Block, Dot, ReplicaId, VersionVector};
+use crdt::{Block, Dot, ReplicaId, VersionVector, WallTime};
 
 use super::ReadFrom;
 use super::catch_up::Resume;
@@ -148,6 +148,14 @@ impl Sender {
     /// The blocks that are reported to the peer as compacted, although this node has them.
     pub(super) fn withheld(&self) -> impl Iterator<Item = &VersionVector> {
         self.unreadable.iter().chain(self.first_copy.awaited())
+    }
+
+    /// Whether the peer lacks a queued block that was written before this time.
+    pub(super) fn has_queued_before(&self, time: WallTime) -> bool {
+        let mut missing = self.queue.iter().filter(|it| !self.assumed.covers(&it.dot));
+        missing.any(|queued| {
+            Block::from_store(queued.bytes.clone()).is_ok_and(|it| it.stamp().unix_ms() < time.0)
+        })
     }
 
     fn is_newcomer(&self) -> bool {

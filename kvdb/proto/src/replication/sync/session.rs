@@ -10,6 +10,7 @@ use super::carried::CarriedBlocks;
 use super::credit::ReceiveWindow;
 use super::round::{PeerVector, Round};
 use super::sender::Sender;
+use crate::access::groups::WantedBlocks;
 use crate::limits::replication::MAX_SYNC_GAP;
 use crate::replication::local::Local;
 use crate::replication::{Moment, PeerReplica};
@@ -68,8 +69,8 @@ pub(super) struct Session {
     pub(super) offered_at: Option<Moment>,
     /// When a round first showed that this node is below the peer's floor.
     pub(super) below_floor_at: Option<Moment>,
-    /// Whether the peer awaits its first copy; `None` unless it has stated that.
-    pub(super) awaits_first_copy: Option<bool>,
+    /// What the peer may get as blocks; `None` unless it has stated that.
+    pub(super) wanted: Option<WantedBlocks>,
     /// The blocks that the peer has acknowledged as durable.
     pub(super) durable: PeerVector,
     /// The last block of the latest chosen proposal that the peer is known to have on disk.
@@ -110,7 +111,7 @@ impl Session {
             offered: None,
             offered_at: None,
             below_floor_at: None,
-            awaits_first_copy: None,
+            wanted: None,
             durable: PeerVector::default(),
             chosen: None,
             proposed: None,

@@ -16,6 +16,7 @@ use crdt::{DatabaseId, Dot, VersionVector};
 
 use super::super::session::Session;
 use super::{Action, CatchUpFrame, SessionId, SyncMachine};
+use crate::access::groups::WantedBlocks;
 use crate::access::{Access, LocalRole};
 use crate::limits::replication::{BLOCKS_FRAME_BYTES, MAX_REMEMBERED_PEERS, SNAPSHOT_PATIENCE};
 use crate::replication::sync::edge::wants_all;
@@ -145,13 +146,12 @@ impl SyncMachine {
             return false;
         };
         let database = session.database;
-        let group = self.access.rules.groups.shared.get(&database);
-        let Some((group, local)) = group.zip(self.locals.get(&database)) else {
+        let Some(group) = self.access.rules.groups.shared.get(&database) else {
             return false;
         };
         if floors.is_empty()
             || group.writers.contains(&self.me)
-            || group.first_blocks.are_awaited_by(local.vv())
+            || group.wanted == WantedBlocks::None
         {
             return false;
         }

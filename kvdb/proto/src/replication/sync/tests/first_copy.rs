@@ -3,7 +3,7 @@
 use super::*;
 use crate::access::LocalRole;
 use crate::access::edge::Scope;
-use crate::access::groups::{FirstBlocks, Subscribers};
+use crate::access::groups::{Subscribers, WantedBlocks};
 use crate::limits::replication::{MAX_VIEWS_PER_DATABASE, NEW_HOLDER_BYTES};
 
 const PASSWORD: &[u8] = b"correct horse";
@@ -39,19 +39,17 @@ impl World {
             peers: others.map(id).collect(),
             writers: writers.iter().map(id).collect(),
             exchanged: streams.map(|(peer, it)| (*peer, it.stream)).collect(),
-            first_blocks: earlier.map_or_default(|it| it.first_blocks.clone()),
+            wanted: earlier.map_or_default(|it| it.wanted),
             ..Subscribers::default()
         };
         self.change_access(n, |policy| policy.rules.groups.share(db, subscribers));
     }
 
-    /// Records that node 0 has admitted a node.
-    fn admit(&mut self, n: usize, db: DatabaseId) {
-        let subscribers = Subscribers {
-            first_blocks: FirstBlocks::of(&self.nodes[0].vv(&db), &self.nodes[n].vv(&db)),
-            ..Subscribers::default()
-        };
-        self.change_access(n, |policy| policy.rules.groups.share(db, subscribers));
+    /// Does what a node's group does at its admission, and at its first copy.
+    fn want(&mut self, n: usize, db: DatabaseId, wanted: WantedBlocks) {
+        self.change_access(n, |policy| {
+            policy.rules.groups.shared.entry(db).or_default().wanted = wanted;
+        });
     }
 
     fn connect_group(
@@ -290,7 +288,7 @@ fn reader_that_joined_an_empty_group_carries_the_first_write_of_a_writer_that_ha
 {
     let (mut world, db) = opened(World::of(3));
     world.set_group(1, db, &[0, 1], &[]);
-    world.admit(2, db);
+    world.want(2, db, WantedBlocks::Since(crdt::WallTime(2)));
     world.put(1, db, "/first", 10);
     while world.step() {}
     for writer in [1, 0] {
@@ -302,6 +300,27 @@ fn reader_that_joined_an_empty_group_carries_the_first_write_of_a_writer_that_ha
 }
 
 #[test]
+fn node_that_lacked_nothing_at_its_admission_gets_older_blocks_as_rows() {
+    for is_connected_first in [false, true] {
+        let (mut world, db) = opened(World::of(3));
+        world.want(1, db, WantedBlocks::Since(crdt::WallTime(u64::MAX >> 16)));
+        if is_connected_first {
+            world.connect_group([0, 1], db, &[0, 1, 2], &[]);
+            world.settle();
+        }
+        world.put_and_delete_password(2, db);
+        world.connect_group([0, 2], db, &[0, 1, 2], &[]);
+        world.settle();
+        if !is_connected_first {
+            world.connect_group([0, 1], db, &[0, 1, 2], &[]);
+        }
+        world.settle();
+        world.assert_equal(&db);
+        assert!(world.got_password(0) && !world.got_password(1));
+    }
+}
+
+#[test]
 fn readmitted_subscriber_that_kept_its_copy_gets_rows_and_no_blocks_from_a_reader() {
     const WRITERS: &[usize] = &[0, 1];
     let (mut world, db) = opened(World::of(3));
@@ -309,7 +328,7 @@ fn readmitted_subscriber_that_kept_its_copy_gets_rows_and_no_blocks_from_a_reade
     world.connect_group([0, 2], db, WRITERS, &[2]);
     world.put_and_delete_password(0, db);
     world.settle();
-    world.admit(1, db);
+    world.want(1, db, WantedBlocks::None);
     world.connect_group([1, 2], db, WRITERS, &[2]);
     world.pass(MINUTE);
     world.connect_group([0, 1], db, WRITERS, &[2]);
@@ -323,7 +342,7 @@ fn founder_gets_blocks_from_a_subscriber_that_wrote_before_its_first_copy() {
     let (mut world, db) = with_password(World::of(2));
     world.put(1, db, "/own", 10);
     while world.step() {}
-    world.admit(1, db);
+    world.want(1, db, WantedBlocks::None);
     world.connect_group([0, 1], db, &[0, 1], &[]);
     world.settle();
     world.assert_equal(&db);
@@ -342,7 +361,7 @@ fn reader_takes_a_newer_writers_rows_only_if_no_writer_has_the_blocks() {
         world.disconnect(0, 2);
         world.put(0, db, "/missed", 10);
         while world.step() {}
-        world.admit(1, db);
+        world.want(1, db, WantedBlocks::None);
         world.connect_group([0, 1], db, WRITERS, &[2]);
         world.settle();
         world.connect_group([1, 2], db, WRITERS, &[2]);
@@ -365,7 +384,7 @@ fn newcomer_waits_for_a_writer_and_then_gets_a_readers_later_blocks() {
     world.settle();
     assert!(world.got_password(1));
     world.disconnect(0, 1);
-    world.admit(2, db);
+    world.want(2, db, WantedBlocks::None);
     world.connect_group([1, 2], db, WRITERS, &[1]);
     world.pass(10 * MINUTE);
     assert!(world.nodes[2].vv(&db).is_empty());
@@ -378,6 +397,7 @@ fn newcomer_waits_for_a_writer_and_then_gets_a_readers_later_blocks() {
     assert!(seen(2, 1).has_refused_rows && seen(1, 2).needs_rows);
     world.connect_group([0, 2], db, WRITERS, &[1]);
     world.settle();
+    world.want(2, db, WantedBlocks::All);
     world.disconnect(0, 2);
     world.connect_group([0, 1], db, WRITERS, &[1]);
     world.put(0, db, "/later", 10);
