@@ -531,9 +531,6 @@ where
         *second = Some(store.clone());
         let mut renewed = Engine::new(store);
         let outcome = renewed.reopen(databases, frozen);
-        for database in &outcome.closed {
-            tracing::error!(%database, "closed a database that is unreadable after reopening the store");
-        }
         *self.0.poison.lock() = None;
         self.0.watchers_changed.store(true, Ordering::Release);
         self.0.publish(&renewed, &outcome);

@@ -8,6 +8,8 @@ use kvdb_platform::errors::Cause;
 use kvdb_proto::format::layout::{Family, Malformed};
 use thiserror::Error;
 
+use super::fault_log;
+
 /// Why a store could not be opened. Nothing in the directory was changed, except where it says so.
 #[derive(Debug, Error)]
 #[non_exhaustive]
@@ -170,7 +172,9 @@ impl StoreError {
     }
 
     pub(super) fn directory(error: impl fmt::Display) -> Self {
-        Self::Directory(error.to_string())
+        let cause = error.to_string();
+        fault_log::log(&cause);
+        Self::Directory(cause)
     }
 }
 
@@ -201,7 +205,15 @@ impl Failure {
     /// The C API exposes no error number, so this classifies the message.
     pub(super) fn of(error: rocksdb::Error) -> Self {
         let refused = error.kind() == rocksdb::ErrorKind::IOError;
+        // A scan that has reached its own limit is incomplete.
+        let is_fault = !matches!(
+            error.kind(),
+            rocksdb::ErrorKind::Incomplete | rocksdb::ErrorKind::ShutdownInProgress
+        );
         let cause = error.into_string();
+        if is_fault {
+            fault_log::log(&cause);
+        }
         Self {
             kind: FailureKind::in_words(refused, &cause),
             cause,
@@ -238,11 +250,13 @@ pub(super) trait Locate {
 
 impl Locate for Malformed {
     fn at(self, family: Family, key: &[u8]) -> StoreError {
-        StoreError::Corrupt {
+        let error = StoreError::Corrupt {
             family,
             key: RecordKey(key.to_vec()),
             what: self.0,
-        }
+        };
+        fault_log::log(&error.to_string());
+        error
     }
 }
 

@@ -30,6 +30,7 @@ mod erase;
 mod error;
 mod expiry_gaps;
 mod export;
+mod fault_log;
 mod files;
 mod leftovers;
 mod lifecycle;

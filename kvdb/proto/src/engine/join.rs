@@ -53,7 +53,7 @@ impl<S: Store> Engine<S> {
 
     /// Discards a staged snapshot and the rows built from it. Replication requests another snapshot after a pause.
     pub(super) fn abandon_join(&mut self, database: DatabaseId) -> TurnOutcome {
-        drop(self.discard(database));
+        self.discard(database);
         self.staged(database, Staging::Anew);
         TurnOutcome {
             snapshots: vec![(database, SnapshotOutcome::Failed)],
@@ -126,14 +126,18 @@ impl<S: Store> Engine<S> {
             // Restart the join: the rows built so far do not reflect the changes made since it began.
             Err(JoinFailure::Stale) => drop(self.joins.insert(database, None)),
             Err(JoinFailure::Rejected(why)) => {
-                let discarded = self.discard(database);
-                let result = discarded.map_or(SnapshotOutcome::Failed, |()| why);
+                let result = if self.discard(database) {
+                    why
+                } else {
+                    SnapshotOutcome::Failed
+                };
                 outcome.snapshots.push((database, result));
             }
-            Err(JoinFailure::Store) => {
+            Err(JoinFailure::Store(cause)) => {
+                tracing::warn!(%database, cause, "cannot apply a catch-up; will request another");
                 if self.replacing.contains(&database) || self.stages_rebase(&database) {
                     // Otherwise the next start would apply the staged snapshot and lose the writes made from now on.
-                    drop(self.discard(database));
+                    self.discard(database);
                 } else {
                     self.forget_built(database);
                 }
@@ -157,13 +161,12 @@ impl<S: Store> Engine<S> {
         outcome: &mut TurnOutcome,
     ) -> Result<Option<SnapshotJoin>, JoinFailure> {
         // Prepare the switch one part per turn, because free space is checked between turns.
-        if join.is_some()
-            && (self.store.prepare_switch(&database)).map_err(|_| JoinFailure::Store)?
-        {
+        if join.is_some() && (self.store.prepare_switch(&database)).map_err(JoinFailure::store)? {
             return Ok(join);
         }
         let invalid = |cause| JoinFailure::Rejected(SnapshotOutcome::Invalid { cause });
-        let replica = self.open.get_mut(&database).ok_or(JoinFailure::Store)?;
+        let replica = self.open.get_mut(&database);
+        let replica = replica.ok_or_else(|| JoinFailure::store(WriteError::Closed))?;
         // These settings are normally applied by a turn, but the copy may have had none since it was opened.
         replica.remove_all_duplicates(self.removes_all_duplicates);
         replica.set_site(self.site.clone());
@@ -172,7 +175,7 @@ impl<S: Store> Engine<S> {
         let revision = replica.meta().revision;
         let rows = self.join_rows;
         let (join, piece) = {
-            let view = self.store.view(&database).map_err(|_| JoinFailure::Store)?;
+            let view = self.store.view(&database).map_err(JoinFailure::store)?;
             let finished = self
                 .passes
                 .get(&database)
@@ -184,16 +187,16 @@ impl<S: Store> Engine<S> {
                     let merged = &vv;
                     replica
                         .join_mirror(&Mirror { view, goal, merged }, end.head, end.in_place_bytes)
-                        .map_err(|_| JoinFailure::Store)?
+                        .map_err(JoinFailure::store)?
                         .in_pieces_of(rows)
                 }
                 (None, None) => {
                     let staged = view
                         .staged()
-                        .map_err(|_| JoinFailure::Store)?
+                        .map_err(JoinFailure::store)?
                         // A mirror that was not preserved needs another pass.
                         .filter(|staged| Header::decode(&staged.head).is_none())
-                        .ok_or(JoinFailure::Store)?;
+                        .ok_or_else(|| JoinFailure::store("its staged data is outdated"))?;
                     let join = SnapshotJoin::new(database, staged.head, revision);
                     join.map_err(|error| invalid(error.to_string()))?
                         .in_pieces_of(rows)
@@ -207,14 +210,14 @@ impl<S: Store> Engine<S> {
                         JoinFailure::Rejected(SnapshotOutcome::Lacking { dot })
                     }
                     JoinError::Stale => JoinFailure::Stale,
-                    JoinError::Store(_) => JoinFailure::Store,
+                    JoinError::Store(error) => JoinFailure::store(error),
                 })?;
             (join, piece)
         };
         let Some(joined) = piece.joined else {
             let step = replica.stage(piece.writes, piece.requests);
             self.commit([step].into(), Durability::Buffered)
-                .map_err(|_| JoinFailure::Store)?;
+                .map_err(JoinFailure::store)?;
             return Ok(Some(join));
         };
         let replaces = joined.replaces;
@@ -231,20 +234,20 @@ impl<S: Store> Engine<S> {
         };
         let view = self.store.view(&database);
         let steps = view.and_then(|view| replica.switch_steps(last, is_watched, env, &view));
-        let Ok(steps) = steps else {
+        let steps = steps.map_err(|error| {
             self.read_anew(database);
-            return Err(JoinFailure::Store);
-        };
+            JoinFailure::store(error)
+        })?;
         // This sync also makes all rows built and blocks merged so far durable.
         let committed = self
             .commit(steps.into_iter().collect(), Durability::Sync)
-            .map_err(|_| JoinFailure::Store)?;
+            .map_err(JoinFailure::store)?;
         if replaces {
             // All in-memory state of the replaced copy is invalid, including its pending blocks, so reload it from the store.
             let mut synced = self.all_synced();
             synced.remove(&database);
             outcome.durable = synced;
-            let replica = self.resume(database).map_err(|_| JoinFailure::Store)?;
+            let replica = self.resume(database).map_err(JoinFailure::store)?;
             self.open.insert(database, replica);
             self.ledger.note_replaced(database);
             outcome.replaced.push(database);
@@ -278,21 +281,33 @@ impl<S: Store> Engine<S> {
             return;
         };
         let step = replica.stage(vec![SnapshotWrite::Build, SnapshotWrite::Seal], Vec::new());
-        // If this fails, the next join or the next start removes it.
-        drop(self.commit([step].into(), Durability::Buffered));
+        if let Err(error) = self.commit([step].into(), Durability::Buffered) {
+            tracing::warn!(%database, %error, "cannot remove the rows of a failed catch-up; the next one or a restart will");
+        }
     }
 
-    fn discard(&mut self, database: DatabaseId) -> Result<(), WriteError> {
+    /// Returns whether the staged snapshot is gone.
+    fn discard(&mut self, database: DatabaseId) -> bool {
         let Some(replica) = self.open.get_mut(&database) else {
-            return Ok(());
+            return true;
         };
         let step = replica.stage(vec![SnapshotWrite::Discard], Vec::new());
-        self.commit([step].into(), Durability::Buffered).map(drop)
+        self.commit([step].into(), Durability::Buffered)
+            .inspect_err(
+                |error| tracing::warn!(%database, %error, "cannot discard a staged catch-up"),
+            )
+            .is_ok()
     }
 }
 
 enum JoinFailure {
-    Store,
+    Store(String),
     Stale,
     Rejected(SnapshotOutcome),
+}
+
+impl JoinFailure {
+    fn store(error: impl std::fmt::Display) -> Self {
+        Self::Store(error.to_string())
+    }
 }

@@ -440,7 +440,10 @@ impl<S: Store> Engine<S> {
         for database in databases {
             match self.open(database, &mut TurnOutcome::default()) {
                 Ok(()) => outcome.renewed.push(database),
-                Err(_) => outcome.closed.push(database),
+                Err(error) => {
+                    tracing::error!(%database, %error, "closed a database that is unreadable after reopening the store");
+                    outcome.closed.push(database);
+                }
             }
         }
         outcome

@@ -264,6 +264,9 @@ impl<S: Store> Engine<S> {
             self.write_mirror(&database, &preserved.before)?;
             Ok(preserved.after)
         });
+        if let Err(error) = &written {
+            tracing::warn!(%database, %error, "cannot update a staged catch-up; it will start again");
+        }
         match (written, self.passes.get_mut(&database)) {
             (Ok(after), Some(pass)) => pass.after_commit = after,
             _ => {
@@ -282,7 +285,9 @@ impl<S: Store> Engine<S> {
         let all = all.map(|(database, it)| (*database, std::mem::take(&mut it.after_commit)));
         for (database, records) in all.filter(|_| is_committed).collect::<Vec<_>>() {
             // These writes only delete records that no longer hide anything, so a failure is harmless.
-            drop(self.write_mirror(&database, &records));
+            if let Err(error) = self.write_mirror(&database, &records) {
+                tracing::debug!(%database, %error, "cannot delete unused records of a catch-up");
+            }
         }
     }
 }
