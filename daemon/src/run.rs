@@ -453,14 +453,17 @@ pub enum InitError {
     Open(#[from] OpenError),
 }
 
-/// Creates a data directory with an identity and an empty store, and writes a commented configuration file.
+/// Creates a data directory with an identity and an empty store, and writes a commented configuration file. A restored directory keeps
+/// its file.
 ///
 /// # Errors
 /// See [`InitError`].
 pub async fn init(data_dir: &Path, file: Option<&Path>) -> Result<(PeerId, PathBuf), InitError> {
     let file = file.map_or_else(|| default_file(data_dir), Path::to_path_buf);
+    let is_restored = kvdb::backup::restored_from(data_dir).is_ok_and(|it| it.is_some());
+    let keeps_file = is_restored && file == default_file(data_dir) && file.exists();
     for path in [&file, &data_dir.join("identity.key")] {
-        if path.symlink_metadata().is_ok() {
+        if path.symlink_metadata().is_ok() && !(keeps_file && *path == file) {
             return Err(InitError::Exists { path: path.clone() });
         }
     }
@@ -471,6 +474,9 @@ pub async fn init(data_dir: &Path, file: Option<&Path>) -> Result<(PeerId, PathB
     let node = Node::open(NodeOptions::new(&data_dir)).await?;
     let peer = node.peer_id();
     drop(node.close().await);
+    if keeps_file {
+        return Ok((peer, file));
+    }
     // The file will hold secrets.
     let written = write_private(&file, &config::template(&data_dir));
     written

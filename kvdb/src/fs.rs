@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::Write as _;
 use std::path::Path;
 
-use kvdb_platform::fs::{Existing, open_private, rename, space, sync_directory};
+use kvdb_platform::fs::{Existing, open_private, rename, space, sync_directory, sync_file};
 
 /// Atomically replaces a file, readable only by its owner, and syncs it.
 pub(crate) fn write_synced(dir: &Path, path: &Path, bytes: &[u8]) -> std::io::Result<()> {
@@ -16,7 +16,7 @@ pub(crate) fn write_synced(dir: &Path, path: &Path, bytes: &[u8]) -> std::io::Re
 pub(crate) fn stage(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
     let draft = path.with_extension("new");
     let mut file = create_private_file(&draft)?;
-    let written = file.write_all(bytes).and_then(|()| file.sync_all());
+    let written = file.write_all(bytes).and_then(|()| sync_file(&file));
     written.inspect_err(|_| drop(std::fs::remove_file(&draft)))
 }
 

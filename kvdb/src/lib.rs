@@ -90,7 +90,7 @@ pub mod internal {
     pub use crate::clock::node::Clock;
     pub use crate::engine::driver::PlannedDelivery;
     pub use crate::idle::{note_activity, pause as idle_pause};
-    pub use crate::maintenance::backup::is_backup_corrupt;
+    pub use crate::maintenance::backup::CONFIG_FILE;
     pub use crate::maintenance::backup::links::{LinkedBackup, link_backup};
     pub use crate::maintenance::backup::restore::restore_while;
     pub use crate::maintenance::salvage::{SalvageIndex, SalvagedWrites};

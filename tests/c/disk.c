@@ -20,7 +20,7 @@
 #include <time.h>
 #include <unistd.h>
 
-enum { FAIL_SYNC, FAIL_READ, FULL, ROOM, RATE, SYNC_NS, KILL_AT, KILL_COUNT, KILL_WHEN, POWER, WRITES, SYNCS, READS, SENDS, FAILED, FAIL_OTHER_SYNC, HOLD_READS, FIELDS };
+enum { FAIL_SYNC, FAIL_READ, FULL, ROOM, RATE, SYNC_NS, KILL_AT, KILL_COUNT, KILL_WHEN, POWER, WRITES, SYNCS, READS, SENDS, FAILED, FAIL_OTHER_SYNC, HOLD_READS, NO_LINKS, FIELDS };
 enum { AT_NOTHING, AT_WRITE, AT_SYNC, AT_SEND };
 enum { BEFORE, AFTER, TORN };
 #define MAX_FDS 65536
@@ -270,6 +270,20 @@ static int synced(int fd, int (*call)(int)) {
 int unlink(const char *path) {
     halt_if_dead();
     return REAL(unlink)(path);
+}
+
+// As on FAT and exFAT.
+static int refuses_link(const char *from) {
+    if (!ctl || !ctl[NO_LINKS] || strncmp(from, dir, strlen(dir))) return 0;
+    count(FAILED);
+    errno = EPERM;
+    return 1;
+}
+
+int link(const char *from, const char *to) { return refuses_link(from) ? -1 : REAL(link)(from, to); }
+
+int linkat(int from_dir, const char *from, int to_dir, const char *to, int flags) {
+    return refuses_link(from) ? -1 : REAL(linkat)(from_dir, from, to_dir, to, flags);
 }
 
 int rename(const char *from, const char *to) {

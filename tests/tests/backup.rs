@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 
+use harness::disk::{Disk, Field};
 use harness::embedded::key;
 use harness::{Process, Signal, program, stdout, wait_equal};
 use kvdb::backup::{RestoreOptions, restore, verify};
@@ -14,7 +16,9 @@ use tempfile::TempDir;
 
 use crate::kills::{Hit, KillTimer};
 use crate::shards::{directories, options};
-use crate::support::{Mount, buffered, flip_bit, noise, open_db, open_demo, put, rows, temp_dirs};
+use crate::support::{
+    Mount, buffered, copy_dir, flip_bit, noise, open_db, open_demo, put, rows, temp_dirs,
+};
 
 async fn back_up(node: &Node, to: &Path, keep: usize) -> BackupInfo {
     node.backup(to, &BackupOptions { keep }, |_| {})
@@ -399,7 +403,7 @@ async fn assert_backups_find_a_flipped_bit(extension: &str) {
     for number in 2..=4 {
         let (node, database) = open_demo(buffered(dir.path())).await;
         let taken = back_up(&node, to, 1).await;
-        assert!(database.is_corrupt(), "backup {number}");
+        assert!(database.is_corrupt() && taken.is_corrupt, "backup {number}");
         node.close().await.unwrap();
         // The next backup must not depend on what the node remembers.
         std::fs::remove_file(store.join("kvdb.corrupt")).unwrap();
@@ -492,6 +496,169 @@ async fn backup_replaces_a_blob_file_that_is_corrupt_only_in_a_dropped_database(
 
 fn text(path: &Path) -> &str {
     path.to_str().unwrap()
+}
+
+/// The numbers of the backups in a directory, all of which must be sound.
+fn sound_numbers(backup: &Path) -> Vec<u64> {
+    let checked = verify(backup, &mut |_| {}).unwrap();
+    assert_eq!(checked.damages, Vec::<String>::new());
+    checked.backups.iter().map(|it| it.number).collect()
+}
+
+#[test]
+fn reinstalled_node_prunes_no_backup_of_the_old_one_and_a_restore_needs_a_number() {
+    let backup = TempDir::new().unwrap();
+    let to = text(backup.path());
+    let mut node = harness::Node::demo();
+    node.start();
+    node.import("/old", 0, 20);
+    stdout(&mut node.cli(&["backup", to]));
+    node.stop();
+    // Even the identity is the same.
+    std::fs::remove_dir_all(node.path("data/store")).unwrap();
+    node.start();
+    for _ in 0..3 {
+        stdout(&mut node.cli(&["backup", to, "--keep", "2"]));
+    }
+    assert_eq!(sound_numbers(backup.path()), [1, 3, 4]);
+    node.stop();
+    std::fs::remove_dir_all(node.path("data")).unwrap();
+
+    for command in [&["restore", to, "data"][..], &["export", "--backup", to]] {
+        let refused = node.client(command);
+        let message = String::from_utf8_lossy(&refused.stderr);
+        assert_eq!(refused.status.code(), Some(2), "{message}");
+        for part in ["backup 1: taken", "backup 4: taken", "--number N"] {
+            assert!(message.contains(part), "{message}");
+        }
+    }
+    assert!(!node.path("data").exists());
+    stdout(&mut node.cli(&["restore", to, "data", "--number=1", "--keep-identity"]));
+    node.start();
+    assert_eq!(node.state().unwrap().0, 20);
+    // The restored store is a third one.
+    stdout(&mut node.cli(&["backup", to, "--keep", "1"]));
+    assert_eq!(sound_numbers(backup.path()), [1, 3, 4, 5]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_that_share_a_directory_copy_only_their_new_files_and_spare_a_corrupt_manifest() {
+    let [one, other, backup] = temp_dirs();
+    let to = backup.path();
+    let (first, database) = open_demo(buffered(one.path())).await;
+    put(&database, "/large", noise(1, 400_000)).await;
+    let (second, _database) = open_demo(buffered(other.path())).await;
+    back_up(&first, to, 1).await;
+    back_up(&second, to, 1).await;
+    assert!(back_up(&first, to, 1).await.copied < 400_000);
+    assert_eq!(sound_numbers(to), [2, 3]);
+
+    let manifest = to.join("backups/00000003");
+    let intact = std::fs::read(&manifest).unwrap();
+    std::fs::write(&manifest, &intact[1..]).unwrap();
+    back_up(&second, to, 1).await;
+    let damages = verify(to, &mut |_| {}).unwrap().damages;
+    assert!(damages[0].contains(text(&manifest)), "{damages:?}");
+    std::fs::write(&manifest, intact).unwrap();
+    assert_eq!(sound_numbers(to), [3, 4]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backup_of_every_release_outlasts_the_backups_of_another_store() {
+    let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("golden");
+    let releases = std::fs::read_dir(golden).unwrap();
+    let releases = releases.map(|it| it.unwrap().path().join("standalone/backup"));
+    let releases: Vec<_> = releases.filter(|it| it.exists()).collect();
+    assert!(releases.len() >= 8, "{releases:?}");
+    let dir = TempDir::new().unwrap();
+    let (node, _database) = open_demo(buffered(dir.path())).await;
+    for release in releases {
+        let [backup, restored] = temp_dirs();
+        copy_dir(&release, backup.path());
+        back_up(&node, backup.path(), 1).await;
+        back_up(&node, backup.path(), 1).await;
+        assert_eq!(sound_numbers(backup.path()), [1, 3]);
+        restore_to(backup.path(), &[restored.path().to_owned()], Some(1)).unwrap();
+    }
+}
+
+#[test]
+fn restore_brings_the_configuration_back_with_the_new_paths() {
+    let mut node = harness::Node::demo();
+    node.init();
+    let config = std::fs::read_to_string(node.path("data/kvdb.toml")).unwrap();
+    let further = format!("directories = [{:?}]", text(&node.path("second")));
+    let config = config.replace("directories = []", &further) + "# mine\n";
+    std::fs::write(node.path("data/kvdb.toml"), &config).unwrap();
+    node.start();
+    stdout(&mut node.cli(&["backup", "backup"]));
+    node.stop();
+    stdout(&mut node.cli(&["restore", "backup", "new", "new-second"]));
+    let expected = config
+        .replace(text(&node.path("data")), text(&node.path("new")))
+        .replace(text(&node.path("second")), text(&node.path("new-second")));
+    stdout(&mut node.cli(&["init", "--data-dir", "new"]));
+    let restored = std::fs::read_to_string(node.path("new/kvdb.toml")).unwrap();
+    assert_eq!(restored, expected);
+}
+
+#[test]
+fn node_without_hard_links_catches_up_and_is_backed_up_during_writes() {
+    let mut source = harness::Node::demo().keyed();
+    source.start();
+    source.import("/k", 0, 2_000);
+    source.confirm("/large", noise(1, 400_000), "");
+    let mut node = harness::Node::demo().keyed();
+    let disk = Disk::under(&mut node);
+    disk.set(Field::NoLinks, 1);
+    // A first copy is rows.
+    node.start_with(&[source.peer]);
+    wait_equal(&[&source, &node], |keys| keys == 2_001);
+    assert!(disk.get(Field::Failed) > 0, "no table was ingested");
+
+    stdout(&mut node.cli(&["backup", "backup"]));
+    let confirmed = AtomicUsize::new(0);
+    let is_done = AtomicBool::new(false);
+    let (before, taken) = std::thread::scope(|scope| {
+        scope.spawn(|| {
+            while !is_done.load(SeqCst) {
+                node.confirm(&format!("/during/{}", confirmed.load(SeqCst)), "1", "");
+                confirmed.fetch_add(1, SeqCst);
+            }
+        });
+        // That many small syncs pad the log.
+        harness::wait_for("some writes", || confirmed.load(SeqCst) > 50);
+        let before = confirmed.load(SeqCst);
+        let taken = node.client(&["backup", "backup"]);
+        is_done.store(true, SeqCst);
+        (before, taken)
+    });
+    assert!(taken.status.success(), "{taken:?}");
+    assert_eq!(sound_numbers(&node.path("backup")), [1, 2]);
+    let mut restored = harness::Node::demo();
+    stdout(&mut restored.cli(&["restore", text(&node.path("backup")), "data"]));
+    restored.start();
+    stdout(&mut restored.cli(&["verify"]));
+    assert!(restored.state().unwrap().0 >= 2_001 + before as u64);
+}
+
+#[test]
+fn failed_catch_up_logs_the_error_of_the_store() {
+    let mut source = harness::Node::demo().keyed();
+    source.start();
+    source.import("/k", 0, 2_000);
+    let mut node = harness::Node::demo().keyed();
+    node.start();
+    node.stop();
+    // A catch-up cannot create its first table in the place of a directory.
+    for rows in 1..20 {
+        std::fs::create_dir(node.path(&format!("data/store/{rows}-0.building"))).unwrap();
+    }
+    node.spawn_with(&[source.peer]);
+    node.wait_log("cannot apply a catch-up");
+    let log = node.log();
+    let line = log.lines().find(|it| it.contains("cannot apply")).unwrap();
+    assert!(line.contains("Is a directory"), "{line}");
 }
 
 #[test]

@@ -19,6 +19,7 @@ use super::server_flags::ServerArgs;
 use super::shell::quote;
 use super::stored::{self, Origin};
 use super::table::{Size, Table, date};
+use crate::config::with_restored_paths;
 
 #[derive(Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
@@ -28,7 +29,7 @@ pub(super) struct BackupArgs {
     /// Backup directory on the node's machine; initialized if empty or missing
     #[arg(required = true)]
     dir: Option<PathBuf>,
-    /// Number of backups to keep, including this one [default: 7]
+    /// Number of this store's backups to keep, including this one [default: 7]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     keep: Option<u32>,
     #[command(flatten)]
@@ -51,7 +52,7 @@ pub(super) struct RestoreArgs {
     /// One empty directory for each data directory in the backup, the primary one first
     #[arg(required = true, value_name = "DIR")]
     directories: Vec<PathBuf>,
-    /// Number of the backup to restore [default: the latest]
+    /// Number of the backup to restore; required if several stores have backups there [default: the latest]
     #[arg(long, value_name = "N")]
     number: Option<u64>,
     /// Also restore the node's identity; use only if the original node will never run again
@@ -82,16 +83,17 @@ pub(super) fn backup(args: &BackupArgs) -> Result<(), Failure> {
     let warn = |text| warning = Some(text);
     let done =
         client.backup_with_warnings(to, args.keep, Progress::bytes("copying").callback(), warn)?;
-    warning.into_iter().for_each(note);
     if is_terminal() {
-        return print(format!(
+        print(format!(
             "backup {}: {}, {} copied",
             done.backup,
             amount(done.files, done.bytes),
             Size(done.copied_bytes)
-        ));
+        ))?;
+    } else {
+        print(fields!(done => backup, files, bytes, copied_bytes))?;
     }
-    print(fields!(done => backup, files, bytes, copied_bytes))
+    warning.map_or(Ok(()), |warning| Err(Failure::absent(warning)))
 }
 
 fn amount(files: impl std::fmt::Display, bytes: u64) -> String {
@@ -154,10 +156,21 @@ pub(super) fn restore(args: &RestoreArgs) -> Result<ExitCode, Failure> {
     let interruption = Interruption::defer()
         .map_err(|error| Failure::retry(format!("cannot wait for signals: {error}")))?;
     let mut show = progress("restoring");
-    let restored = restore_while(&args.backup, &args.directories, &options, &mut |at| {
-        show(at);
-        interruption.signal().is_none()
-    });
+    let absolute = args.directories.iter().map(std::path::absolute);
+    let absolute = absolute
+        .collect::<Result<Vec<_>, _>>()
+        .map_err(Failure::bad_input)?;
+    let adapt = |config: &str| with_restored_paths(config, &absolute);
+    let restored = restore_while(
+        &args.backup,
+        &args.directories,
+        &options,
+        Some(&adapt),
+        &mut |at| {
+            show(at);
+            interruption.signal().is_none()
+        },
+    );
     drop(show);
     if let (Err(BackupError::GivenUp), Some(signal)) = (&restored, interruption.signal()) {
         note(
@@ -185,7 +198,7 @@ pub(super) fn restore(args: &RestoreArgs) -> Result<ExitCode, Failure> {
         "peers that have later deletes repeat them here; to get deleted keys back, run `kvdb export --siblings PREFIX --db NAME --backup DIR` and import the result (see \"Undo a mistaken delete\" in docs/operations/backup.md)",
     );
     origin
-        .and_then(|it| next_step(args, it))
+        .and_then(|it| next_step(args, it, &restored))
         .into_iter()
         .for_each(note);
     new_machine_advice(args, &restored)
@@ -206,7 +219,7 @@ fn origin(args: &RestoreArgs) -> Option<Origin> {
 }
 
 /// How to start the restored node.
-fn next_step(args: &RestoreArgs, origin: Origin) -> Option<String> {
+fn next_step(args: &RestoreArgs, origin: Origin, restored: &BackupInfo) -> Option<String> {
     let join = "KVDB_FLEET_JOIN=INVITATION kvdb up";
     let (command, more) = match (origin, args.keep_identity) {
         (Origin::Standalone, _) => ("kvdb peer", ", or `kvdb run` if the node used that"),
@@ -222,8 +235,13 @@ fn next_step(args: &RestoreArgs, origin: Origin) -> Option<String> {
         (Origin::EdgeReplica, _) => (join, " with an invitation from `kvdb invite --replica`"),
     };
     let dir = quote(&args.directories.first()?.to_string_lossy());
+    let config = if restored.has_config {
+        "kvdb.toml was restored with the new data paths, but without any key or certificate file that it names"
+    } else {
+        "the backup does not include the node's configuration"
+    };
     Some(format!(
-        "next, run `{command} --data-dir {dir}`{more}; the backup does not include the node's configuration"
+        "next, run `{command} --data-dir {dir}`{more}; {config}"
     ))
 }
 
@@ -262,7 +280,28 @@ pub(super) fn outside_groups(directory: &Path, old: PeerId) -> Option<(String, S
     ))
 }
 
+/// A line of the list from which a user chooses a backup.
+fn describe(backup: &BackupInfo) -> String {
+    let stores: Vec<_> = backup
+        .stores
+        .iter()
+        .map(|it| format!("{:.8}", it.to_string()))
+        .collect();
+    format!(
+        "backup {}: taken {}, {}, store {} of node {}",
+        backup.number,
+        date(Some(backup.taken_ms)),
+        Size(backup.bytes),
+        stores.join("+"),
+        backup.peer_id
+    )
+}
+
 pub(super) fn failure(error: BackupError) -> Failure {
+    if let BackupError::SeveralStores { backups, .. } = &error {
+        backups.iter().map(describe).for_each(note);
+        return Failure::bad_input(format!("{error}, with --number N"));
+    }
     let exit = match &error {
         BackupError::Io { .. } | BackupError::Busy { .. } | BackupError::Store { .. } => {
             Exit::Retry

@@ -238,7 +238,8 @@ A member that does not respond must really be stopped, not just cut off. A fleet
 one member confirms default writes on one disk.";
 
 pub(super) const BACKUP: &str = "\
-Backups are incremental. They contain the node's private identity key, so keep them secret.
+Backups are incremental. They contain the node's private identity key and the kvdb.toml of its data
+directory, so keep them secret. A backup that contains corrupt data is kept, and exits 1.
 A restored node gets a new identity unless --keep-identity is given. To move a peer to a new machine,
 pass that flag: a new identity needs a new ticket for each shared database.
 

@@ -134,6 +134,6 @@ fn save(file: &Path, saved: &Saved) -> io::Result<()> {
     staged.push(".new");
     let mut output = std::fs::File::create(&staged)?;
     output.write_all(&serde_json::to_vec(saved)?)?;
-    output.sync_all()?;
+    kvdb_platform::fs::sync_file(&output)?;
     kvdb_platform::fs::rename(staged.as_ref(), file)
 }

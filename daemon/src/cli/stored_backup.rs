@@ -71,7 +71,7 @@ fn announce(backup: &Path, linked: &LinkedBackup, origin: Origin) {
         "reading backup {number} in {}, taken {taken}{scope}",
         backup.display()
     ));
-    if linked.has_corrupt_copy {
+    if linked.info.is_corrupt {
         note(
             "a database in this backup was already corrupt on the node; use another backup if you can",
         );

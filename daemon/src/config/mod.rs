@@ -10,6 +10,7 @@ mod log;
 mod origin;
 mod redis;
 mod resolve;
+mod restored;
 mod schema;
 mod setting;
 mod sources;
@@ -28,6 +29,7 @@ pub use faults::{ConfigError, Fault};
 pub(crate) use log::LogFormat;
 pub(crate) use origin::Origin;
 pub(crate) use redis::RedisConfig;
+pub(crate) use restored::with_restored_paths;
 pub use schema::Settings;
 pub use setting::RawToken;
 pub use template::template;
@@ -37,5 +39,5 @@ pub use validated::{Config, DaemonConfig, FleetConfig, HttpConfig, Scope, Token}
 
 /// The configuration file that `kvdb init` writes into a data directory.
 pub(crate) fn default_file(data_dir: &Path) -> PathBuf {
-    data_dir.join("kvdb.toml")
+    data_dir.join(kvdb::internal::CONFIG_FILE)
 }

@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 
 use futures::stream::{self, BoxStream, StreamExt as _};
-use kvdb::internal::is_backup_corrupt;
 use kvdb::{
     BackupOptions, BackupProgress, BlockHash, CompactOptions, CompactProgress, DatabaseName,
     PeerId, QuarantineReason, Quarantined,
@@ -43,14 +42,12 @@ pub(crate) enum BackupEvent {
     Warning { warning: String },
 }
 
-/// Warns if a backup is marked as corrupt.
-async fn backup_warning(to: PathBuf, number: u64) -> Option<BackupEvent> {
-    let is_corrupt = blocking(move || Ok(is_backup_corrupt(&to, number)?)).await;
-    is_corrupt.ok()?.then(|| BackupEvent::Warning {
+fn corruption_warning(number: u64) -> BackupEvent {
+    BackupEvent::Warning {
         warning: format!(
-            "backup {number} contains corrupt data, so all older backups were kept; repair the databases that `kvdb status` reports as corrupt and take another backup, or replace this node if it reports none"
+            "backup {number} contains corrupt data, so all older backups were kept; follow the advice of `kvdb status` and take another backup, or replace this node if it reports nothing"
         ),
-    })
+    }
 }
 
 pub(crate) async fn backup(
@@ -82,13 +79,14 @@ pub(crate) async fn backup(
             Ok(done) => done,
             Err(error) => return BackupEvent::Line(BackupLine::Error(Problem::from(error).0)),
         };
-        if let Some(warning) = backup_warning(to, done.number).await {
-            drop(lines.send(warning).await);
+        if done.is_corrupt {
+            drop(lines.send(corruption_warning(done.number)).await);
         }
         BackupEvent::Line(BackupLine::End(api::BackedUp {
             backup: done.number,
             bytes: done.bytes,
             copied_bytes: done.copied,
+            corrupt: done.is_corrupt,
             files: done.files,
         }))
     }))

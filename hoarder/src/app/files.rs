@@ -105,7 +105,13 @@ impl Database {
             output.write_all(&bytes).await.map_err(unwritable)?;
         }
         output.flush().await.map_err(unwritable)?;
-        output.sync_all().await.map_err(unwritable)?;
+        let output = output.into_std().await;
+        let synced =
+            kvdb::task::spawn_blocking(move || kvdb_platform::fs::sync_file(&output)).await;
+        synced
+            .map_err(std::io::Error::other)
+            .flatten()
+            .map_err(unwritable)?;
         let renamed = temporary.persist(path);
         renamed.map_err(|failure| unwritable(failure.error))?;
         Ok(Some(version))

@@ -29,6 +29,12 @@ pub struct Space {
     pub free_inodes: Option<u64>,
 }
 
+/// Makes a file's contents durable, as far as its file system can. Use it instead of [`File::sync_all`], which fails on a network share of
+/// macOS.
+pub fn sync_file(file: &File) -> io::Result<()> {
+    system::sync_file(file)
+}
+
 /// Makes the creations, renames and removals in a directory durable.
 pub fn sync_directory(path: &Path) -> io::Result<()> {
     system::sync_directory(path)

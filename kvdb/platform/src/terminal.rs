@@ -19,7 +19,7 @@ pub fn is_output_a_file() -> bool {
 
 /// Syncs the file to which standard output is redirected.
 pub fn sync_output() -> io::Result<()> {
-    system::output()?.sync_all()
+    crate::fs::sync_file(&system::output()?)
 }
 
 /// Prepares standard error for ANSI colours. Returns `false` if it is not a terminal that shows them.

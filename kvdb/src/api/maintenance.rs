@@ -95,12 +95,12 @@ impl Drop for CancelOnDrop {
 }
 
 impl Node {
-    /// Backs up every data directory and the identity, initializing the target if it is empty or missing. Reads and writes
+    /// Backs up every data directory, the identity and any `kvdb.toml`, initializing the target if it is empty or missing. Reads and writes
     /// continue. The backup includes every write acknowledged before the call. Each data directory is captured at its own
     /// point in time during the call.
     ///
     /// Each file that is copied is checked against the store's checksums. If one is corrupt, the backup still succeeds, but it removes no
-    /// older backup, and [`verify`](crate::backup::verify) reports it.
+    /// older backup, and has [`BackupInfo::is_corrupt`] set.
     ///
     /// The backup contains the node's private key; keep it secret.
     ///

@@ -4,7 +4,7 @@ use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
-use kvdb_platform::fs::{create_private_dir, make_dir_private, rename, sync_directory};
+use kvdb_platform::fs::{create_private_dir, make_dir_private, rename, sync_directory, sync_file};
 
 use super::error::StoreOpenError;
 
@@ -12,7 +12,7 @@ use super::error::StoreOpenError;
 pub const STORE_FORMAT: u32 = 8;
 
 const LOCK_FILE: &str = "kvdb.lock";
-const FORMAT_FILE: &str = "kvdb.format";
+pub(super) const FORMAT_FILE: &str = "kvdb.format";
 const FORMAT_DRAFT: &str = "kvdb.format.new";
 const MAGIC: &str = "kvdb-store";
 
@@ -140,7 +140,7 @@ pub(super) fn write_format(path: &Path, format: u32, stage: Stage) -> Result<(),
         let draft = path.join(FORMAT_DRAFT);
         let mut file = File::create(&draft)?;
         writeln!(file, "{MAGIC} {format} {}", stage.name())?;
-        file.sync_all()?;
+        sync_file(&file)?;
         rename(&draft, &path.join(FORMAT_FILE))?;
         sync_directory(path)
     };

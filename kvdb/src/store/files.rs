@@ -9,8 +9,9 @@ use kvdb_proto::format::layout::Family;
 use kvdb_proto::format::wal::Flushed;
 use kvdb_proto::internal::checksums::{self, FileFault};
 
-use super::StoreError;
-use super::rocks::Inner;
+use super::options::{Files, Logs, Tuning};
+use super::rocks::{Inner, Rocks};
+use super::{StoreError, StoreOptions};
 
 /// The combined size of a blob file's header and footer.
 const BLOB_FRAME_BYTES: u64 = 30 + 32;
@@ -29,6 +30,26 @@ pub(super) fn on_disk(directory: &Path, extension: &str) -> io::Result<BTreeMap<
         }
     }
     Ok(files)
+}
+
+/// Whether a store's file system has hard links. RocksDB takes the error of FAT and exFAT for a failure, instead of making a copy.
+pub(super) fn has_hard_links(directory: &Path) -> bool {
+    let link = directory.join("kvdb.link");
+    // A crash may have left it.
+    let _ = fs::remove_file(&link);
+    let linked = fs::hard_link(directory.join(super::directory::FORMAT_FILE), &link);
+    let _ = fs::remove_file(&link);
+    linked.is_ok()
+}
+
+/// Opens RocksDB even if its tables are missing or corrupt, and changes no file. Use it only to list the files, because it also skips
+/// corrupt parts of the log.
+pub(super) fn open_to_list(directory: &Path) -> Result<Inner, StoreError> {
+    let tuning = Tuning::new(StoreOptions::default(), directory);
+    let mut options = tuning.database(Files::Expect, Logs::Tracked);
+    options.set_paranoid_checks(false);
+    let rocks = Rocks::open_cf_descriptors_read_only(&options, directory, tuning.families(), false);
+    Ok(Inner::new(rocks?))
 }
 
 /// Checks the bytes at `path` against their checksums, if `name` is that of a table, blob or manifest file. Blocks the thread.

@@ -71,6 +71,7 @@ use tokio::sync::watch;
 
 pub use crate::compat::store_aliases::*;
 pub use catalog::{DatabaseRecord, DatabaseState, StoreId};
+pub(crate) use checkpoint::Checkpoint;
 pub(crate) use corruption::CORRUPTION_FILE;
 pub use directory::STORE_FORMAT;
 pub use error::{Failure, FailureKind, RecordKey, StoreError, StoreOpenError};

@@ -290,6 +290,11 @@ impl Inner {
         self.timed(|| self.write_untimed(batch, durability))
     }
 
+    /// Runs `read` between two writes. Flushes and compactions continue.
+    pub(super) fn without_writes<T>(&self, read: impl FnOnce() -> T) -> T {
+        self.padding.without_writes(read)
+    }
+
     fn timed<T>(&self, operation: impl FnOnce() -> T) -> T {
         let began = crate::clock::now();
         self.in_progress.lock().push(began);

@@ -127,6 +127,26 @@ fn write_files(
     Ok(paths)
 }
 
+/// Moves SST files of rows into RocksDB.
+fn ingest(inner: &Inner, directory: &Path, files: Vec<PathBuf>) -> Result<(), StoreError> {
+    if files.is_empty() {
+        return Ok(());
+    }
+    let rocks = inner.rocks();
+    let rows = inner.family(Family::Rows);
+    if super::files::has_hard_links(directory) {
+        let mut options = IngestExternalFileOptions::default();
+        options.set_move_files(true);
+        return Ok(rocks.ingest_external_file_cf_opts(rows, &options, files)?);
+    }
+    // One at a time, so that the copies need the space of only one file.
+    for file in files {
+        rocks.ingest_external_file_cf(rows, vec![&file])?;
+        std::fs::remove_file(file).map_err(StoreError::directory)?;
+    }
+    Ok(())
+}
+
 impl StagingArea {
     /// Runs the snapshot steps of one write set. Steps that must be atomic with the commit are added to its batch, and the others are
     /// written at once. `switches` receives the numbers that apply once the batch is written.
@@ -195,16 +215,7 @@ impl StagingArea {
                 SnapshotWrite::Seal => {
                     let mut built = self.built.lock();
                     let built = built.get_mut(&number).ok_or(NOTHING_BUILT)?;
-                    let files = built.files.end()?;
-                    if !files.is_empty() {
-                        let mut options = IngestExternalFileOptions::default();
-                        options.set_move_files(true);
-                        inner.rocks().ingest_external_file_cf_opts(
-                            inner.family(Family::Rows),
-                            &options,
-                            files,
-                        )?;
-                    }
+                    ingest(inner, directory, built.files.end()?)?;
                     built.sealed = true;
                 }
                 SnapshotWrite::Patch(rows) => assembly.patch(rows, self.numbers(number)?),

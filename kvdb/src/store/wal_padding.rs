@@ -63,6 +63,12 @@ impl WalPadding {
         write()
     }
 
+    /// Runs `read` while no write adds to the log.
+    pub(super) fn without_writes<T>(&self, read: impl FnOnce() -> T) -> T {
+        let _writing = self.writing.write();
+        read()
+    }
+
     /// Pads the newest log in the directory if that is due. The next sync makes the padding durable.
     pub(super) fn before_sync(&self, directory: &Path) {
         if !self.usage.lock().sync() {

@@ -35,6 +35,8 @@ pub enum Field {
     FailOtherSync,
     /// While this is not 0, reads of tables and blobs do not return.
     HoldReads,
+    /// 1: hard links fail, as on exFAT.
+    NoLinks,
 }
 
 /// The kinds of system call at which a process can crash.

@@ -128,7 +128,7 @@ fn repair_and_restart_remove_a_corrupt_table() {
     let backup = backup.to_str().unwrap();
     // The finding lasts until the replaced rows are removed.
     wait_for("a sound backup", || {
-        stdout(&mut node.cli(&["backup", backup, "--keep", "1"]));
+        node.client(&["backup", backup, "--keep", "1"]);
         let verified = node.cli(&["backup", "verify", backup]).output().unwrap();
         verified.status.success()
     });
@@ -193,11 +193,13 @@ fn backup_of_a_corrupt_copy_fails_verification_and_replaces_no_older_one() {
     let backup = node.path("backup");
     let backup = backup.to_str().unwrap();
     let taken = node.client(&["backup", backup]);
-    assert!(taken.status.success(), "{taken:?}");
+    assert_eq!(taken.status.code(), Some(1), "{taken:?}");
+    assert!(taken.stdout.starts_with(b"backup=1 "), "{taken:?}");
     assert!(String::from_utf8_lossy(&taken.stderr).contains("backup 1 contains corrupt data"));
     // Nothing but the backup has read the value.
     node.wait_condition("database_corrupt");
-    stdout(&mut node.cli(&["backup", backup, "--keep", "1"]));
+    let taken = node.client(&["backup", backup, "--keep", "1"]);
+    assert_eq!(taken.status.code(), Some(1), "{taken:?}");
     let verified = node.cli(&["backup", "verify", backup]).output().unwrap();
     let text = String::from_utf8([verified.stdout, verified.stderr].concat()).unwrap();
     assert!(text.contains("backup 1 taken_ms"), "{text}");

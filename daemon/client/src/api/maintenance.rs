@@ -144,6 +144,9 @@ pub struct BackedUp {
     pub backup: u64,
     pub bytes: u64,
     pub copied_bytes: u64,
+    /// The backup contains corrupt data, and has replaced no older one.
+    #[serde(default)]
+    pub corrupt: bool,
     pub files: u64,
 }
 

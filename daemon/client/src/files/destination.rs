@@ -4,7 +4,9 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use kvdb_platform::fs::{copy_permissions, create_unnamed, give_name, rename, sync_directory};
+use kvdb_platform::fs::{
+    copy_permissions, create_unnamed, give_name, rename, sync_directory, sync_file,
+};
 use kvdb_platform::paths::{check_file_name, is_stream};
 
 use crate::new_request;
@@ -57,10 +59,10 @@ impl Destination {
         match self.route {
             Route::Direct => return Ok(()),
             Route::Unnamed => {
-                self.file.sync_all()?;
+                sync_file(&self.file)?;
                 give_name(&self.file, &self.temporary)?;
             }
-            Route::Temporary => self.file.sync_all()?,
+            Route::Temporary => sync_file(&self.file)?,
         }
         rename(&self.temporary, &self.path)?;
         match self.path.parent().map_or(Ok(()), sync_directory) {

@@ -20,7 +20,11 @@ use crate::service::fleet::resolve_peer;
 use crate::service::{maintenance, repair, salvage};
 
 const TO: Param = param("to", RequiredText, "Absolute path on the node's machine");
-const KEEP: Param = param("keep", Number(1, MAX_BACKUPS_KEPT), "Backups to keep");
+const KEEP: Param = param(
+    "keep",
+    Number(1, MAX_BACKUPS_KEPT),
+    "Backups of this store to keep",
+);
 const MIN_AGE: Param = param(
     "min_age_seconds",
     Number(0, u32::MAX as u64),
@@ -57,7 +61,7 @@ pub(super) fn all() -> Vec<Route> {
     ]
 }
 
-/// Backs up the node. Disconnecting cancels the backup. If it contains corrupt data, a line `{"warning": TEXT}` precedes the end.
+/// Backs up the node. Disconnecting cancels the backup. If it contains corrupt data, the end has `corrupt`, and a line `{"warning": TEXT}` precedes it.
 #[utoipa::path(post, path = "/v1/backup",
     responses((status = 200, body = api::BackupLine, content_type = "application/x-ndjson")))]
 async fn backup(call: Call) -> Result<Response, Problem> {

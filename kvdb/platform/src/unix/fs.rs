@@ -8,10 +8,26 @@ use std::os::unix::fs::{
 };
 use std::path::Path;
 
+use rustix::io::Errno;
+
 use crate::fs::{Existing, Space};
 
+pub(crate) fn sync_file(file: &File) -> io::Result<()> {
+    or_plain_sync(file.sync_all(), file)
+}
+
+/// Calls `fsync` if the file system has no `F_FULLFSYNC`. Any other failure stands, because a second sync may succeed although the data is
+/// lost.
+fn or_plain_sync(full_sync: io::Result<()>, file: &File) -> io::Result<()> {
+    let unsupported = [Errno::NOTSUP, Errno::OPNOTSUPP, Errno::NOTTY, Errno::INVAL];
+    match full_sync.as_ref().err().and_then(Errno::from_io_error) {
+        Some(errno) if unsupported.contains(&errno) => Ok(rustix::fs::fsync(file)?),
+        _ => full_sync,
+    }
+}
+
 pub(crate) fn sync_directory(path: &Path) -> io::Result<()> {
-    File::open(path)?.sync_all()
+    sync_file(&File::open(path)?)
 }
 
 pub(crate) fn rename(from: &Path, to: &Path) -> io::Result<()> {
@@ -82,6 +98,19 @@ pub(crate) fn give_name(file: &File, path: &Path) -> io::Result<()> {
     Ok(linkat(CWD, open, CWD, path, AtFlags::SYMLINK_FOLLOW)?)
 }
 
+/// `statvfs` counts blocks in 32 bits on macOS, which a share of 4 TiB exceeds.
+#[cfg(target_os = "macos")]
+pub(crate) fn space(directory: &Path) -> io::Result<Space> {
+    let disk = rustix::fs::statfs(directory)?;
+    let block = u64::from(disk.f_bsize);
+    Ok(Space {
+        free: disk.f_bavail.saturating_mul(block),
+        total: disk.f_blocks.saturating_mul(block),
+        free_inodes: (disk.f_files > 0).then_some(disk.f_ffree),
+    })
+}
+
+#[cfg(not(target_os = "macos"))]
 pub(crate) fn space(directory: &Path) -> io::Result<Space> {
     let disk = rustix::fs::statvfs(directory)?;
     Ok(Space {
@@ -97,4 +126,19 @@ pub(crate) fn allocated_bytes(metadata: &Metadata) -> u64 {
 
 pub(crate) fn device(path: &Path) -> Option<u64> {
     path.metadata().map(|it| it.dev()).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_unsupported_full_sync_falls_back_to_fsync() {
+        let file = tempfile::tempfile().unwrap();
+        or_plain_sync(Err(Errno::NOTSUP.into()), &file).unwrap();
+        for errno in [Errno::IO, Errno::NOSPC] {
+            let error = or_plain_sync(Err(errno.into()), &file).unwrap_err();
+            assert_eq!(Errno::from_io_error(&error), Some(errno));
+        }
+    }
 }

@@ -201,6 +201,10 @@ pub(crate) fn give_name(_file: &File, _path: &Path) -> io::Result<()> {
     Err(ErrorKind::Unsupported.into())
 }
 
+pub(crate) fn sync_file(file: &File) -> io::Result<()> {
+    file.sync_all()
+}
+
 pub(crate) fn space(directory: &Path) -> io::Result<Space> {
     // The name of a network share must end with a separator.
     win32::disk_space(&directory.join(""))

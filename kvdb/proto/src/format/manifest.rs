@@ -61,10 +61,19 @@ pub struct Manifest {
     pub peer: String,
     /// The hash and length of the file with the node's identity.
     pub identity: (Hash, u64),
+    /// The hash and length of the home directory's configuration file, if it had one.
+    pub config: Option<(Hash, u64)>,
     pub shards: Vec<StoredShard>,
 }
 
 impl Manifest {
+    /// Whether this backup can replace `older`: it is of the same node, and has each of its stores. A node that was set up again, restored
+    /// or given a new disk in place of another has other stores.
+    pub fn continues(&self, older: &Self) -> bool {
+        let has = |store| self.shards.iter().any(|it| it.store == store);
+        self.peer == older.peer && older.shards.iter().all(|it| has(it.store))
+    }
+
     pub fn files(&self) -> impl Iterator<Item = &StoredFile> {
         self.shards.iter().flat_map(|shard| &shard.files)
     }
@@ -74,6 +83,7 @@ impl Manifest {
         self.files()
             .map(|file| (file.hash, file.len))
             .chain([self.identity])
+            .chain(self.config)
     }
 
     pub fn encode(&self) -> String {
@@ -83,8 +93,11 @@ impl Manifest {
             "{HEAD}\ntaken {}\npeer {}\nidentity {hash} {len}\n",
             self.taken, self.peer
         );
+        // Writing to a string does not fail.
+        if let Some((hash, len)) = self.config {
+            let _ = writeln!(text, "config {hash} {len}");
+        }
         for shard in &self.shards {
-            // Writing to a string does not fail.
             let _ = writeln!(
                 text,
                 "shard {} {} {}",
@@ -129,6 +142,7 @@ impl Manifest {
             taken,
             peer,
             identity,
+            config: None,
             shards: Vec::new(),
         };
         for line in lines {
@@ -138,6 +152,11 @@ impl Manifest {
     }
 
     fn read(&mut self, line: &str) -> Option<()> {
+        if let Some(config) = line.strip_prefix("config ") {
+            let (hash, len) = config.split_once(' ')?;
+            self.config = Some((Hash::parse(hash)?, len.parse().ok()?));
+            return Some(());
+        }
         if let Some(shard) = line.strip_prefix("shard ") {
             let (store, rest) = shard.split_once(' ')?;
             let (format, directory) = rest.split_once(' ')?;
@@ -196,6 +215,29 @@ mod tests {
     }
 
     #[test]
+    fn backup_continues_only_those_of_its_node_whose_stores_it_has() {
+        let shard = |id: &u8| StoredShard {
+            store: StoreId([*id; 16]),
+            format: 1,
+            directory: "/data".into(),
+            files: Vec::new(),
+        };
+        let backup = |peer: &str, stores: &[u8]| Manifest {
+            taken: 0,
+            peer: peer.into(),
+            identity: (Hash([0; 32]), 0),
+            config: None,
+            shards: stores.iter().map(shard).collect(),
+        };
+        let older = backup("a", &[1, 2]);
+        assert!(older.continues(&older));
+        assert!(backup("a", &[1, 2, 3]).continues(&older));
+        assert!(!backup("a", &[1]).continues(&older));
+        assert!(!backup("a", &[1, 3]).continues(&older));
+        assert!(!backup("b", &[1, 2]).continues(&older));
+    }
+
+    #[test]
     fn golden_bytes_and_every_change_is_noticed() {
         let file = StoredFile {
             hash: Hash([1; 32]),
@@ -213,6 +255,7 @@ mod tests {
             taken: 9,
             peer: "12D3".into(),
             identity: (Hash([4; 32]), 68),
+            config: None,
             shards: vec![shard],
         };
         let text = manifest.encode();
@@ -236,6 +279,13 @@ mod tests {
                 "changed at {at}"
             );
         }
+        let configured = Manifest {
+            config: Some((Hash([2; 32]), 5)),
+            ..manifest.clone()
+        };
+        let text = configured.encode();
+        assert_eq!(text.lines().nth(4), Some(&*format!("config {two} 5")));
+        assert_eq!(Manifest::decode(&text), Some(configured));
         let mut escaping = manifest;
         for name in ["../x", "a/b", "", ".hidden"] {
             escaping.shards[0].files[0].name = name.into();

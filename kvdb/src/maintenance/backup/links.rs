@@ -23,8 +23,6 @@ pub struct LinkedBackup {
     pub directories: Vec<PathBuf>,
     /// The offset between the stored expiries and the system clock.
     pub offset: Offset,
-    /// Whether the node knew of corruption, or found some during the backup.
-    pub has_corrupt_copy: bool,
 }
 
 /// Verifies the files of a backup, by default the latest, and links to them from the empty directory `scratch`. Blocks the thread.
@@ -67,7 +65,6 @@ pub fn link_backup(
         info,
         offset: offset.unwrap_or_default(),
         directories,
-        has_corrupt_copy: super::has_corrupt_copy(&manifest),
     })
 }
 

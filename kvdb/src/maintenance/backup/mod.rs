@@ -1,10 +1,12 @@
 //! Online incremental backup and restore.
 //!
 //! A backup is a point-in-time copy of each data directory. Files are stored by hash, so later backups copy only new files.
-//! Store files are immutable, so a RocksDB checkpoint (a set of hard links) captures them while writes continue.
+//! Store files are immutable, so a checkpoint captures them while writes continue.
 //!
 //! The manifest is written last. Unchanged files are recognized by store id, name, length and a hash of the last 64 KiB, since an
 //! older disk image reuses names. RocksDB's backup engine is not used: its C API reports no progress and verifies only lengths.
+//!
+//! A directory may have the backups of several stores. Each backup prunes only those that it [continues](Manifest::continues).
 //!
 //! A backup is sound only if each of its table, blob and manifest files has passed the store's own checksums. A file is checked when it is copied,
 //! and that result carries over only from a sound backup. A backup with a file that fails is still taken, but it contains
@@ -27,7 +29,7 @@ use thiserror::Error;
 use crate::clock::wall_time;
 use crate::shards::markers::{CHECKPOINT, remove_checkpoint};
 use crate::shards::{Shard, Shards, identity};
-use crate::store::{CORRUPTION_FILE, RocksStore, STORE_FORMAT, check_file};
+use crate::store::{CORRUPTION_FILE, Checkpoint, RocksStore, STORE_FORMAT, StoreId, check_file};
 use kvdb_proto::clock::internal::Offset;
 use kvdb_proto::internal::checksums::FileFault;
 
@@ -43,10 +45,14 @@ use target::{Target, failed, tail};
 /// Releases with an older store format did not check the files that they backed up.
 const FIRST_CHECKED_FORMAT: u32 = 7;
 
+/// The name of the daemon's configuration file in a home directory.
+#[doc(hidden, alias = "internal")]
+pub const CONFIG_FILE: &str = "kvdb.toml";
+
 /// Backup options.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BackupOptions {
-    /// Number of backups to retain, including the new one; at least 1. Default 7.
+    /// Number of this node's backups to retain, including the new one; at least 1. Default 7. The backups of other stores all stay.
     pub keep: usize,
 }
 
@@ -76,6 +82,12 @@ pub struct BackupInfo {
     pub peer_id: String,
     /// The data directories of the node, its home first.
     pub directories: Vec<PathBuf>,
+    /// The id of each directory's store.
+    pub stores: Vec<StoreId>,
+    /// Whether the backup has the home directory's `kvdb.toml`.
+    pub has_config: bool,
+    /// Whether the node knew of corruption, or found some in the files that it copied.
+    pub is_corrupt: bool,
     /// Number of files.
     pub files: u64,
     /// Total size of the files in bytes.
@@ -166,6 +178,14 @@ pub enum BackupError {
         /// The available backup numbers.
         numbers: Vec<u64>,
     },
+    /// No number was given, and the latest backup may not be the one that is meant.
+    #[error("{path:?} has the backups of several stores; choose one by its number")]
+    SeveralStores {
+        /// The directory.
+        path: PathBuf,
+        /// All backups, oldest first.
+        backups: Vec<BackupInfo>,
+    },
 }
 
 fn info(number: u64, manifest: &Manifest) -> BackupInfo {
@@ -184,6 +204,9 @@ fn info(number: u64, manifest: &Manifest) -> BackupInfo {
         taken_ms,
         peer_id,
         directories,
+        stores: manifest.shards.iter().map(|it| it.store).collect(),
+        has_config: manifest.config.is_some(),
+        is_corrupt: has_corrupt_copy(manifest),
         files,
         bytes,
         copied: 0,
@@ -197,16 +220,6 @@ fn has_corrupt_copy(manifest: &Manifest) -> bool {
 
 fn is_marked_corrupt(shard: &StoredShard) -> bool {
     shard.files.iter().any(|it| it.name == CORRUPTION_FILE)
-}
-
-/// Whether a backup is marked as corrupt.
-///
-/// # Errors
-/// The backup cannot be read.
-#[doc(hidden, alias = "internal")]
-pub fn is_backup_corrupt(backup: &Path, number: u64) -> Result<bool, BackupError> {
-    let (_, manifest) = restore::choose(&Target::read(backup)?, Some(number))?;
-    Ok(has_corrupt_copy(&manifest))
 }
 
 /// Marks the files of a store as corrupt. A node that is restored from them reports the databases in `findings`, which is empty if no
@@ -266,7 +279,7 @@ pub(crate) fn back_up(
     }
     let target = Target::create(to)?;
     // Remove the files left by an interrupted backup.
-    target.prune(usize::MAX)?;
+    target.remove_unused()?;
     let existing = target.objects()?;
     let Copied {
         manifest, bytes, ..
@@ -275,14 +288,14 @@ pub(crate) fn back_up(
         .inspect_err(|_| drop(target.retain_objects(&existing)))?;
     // After a failure the manifest may exist, and pruning then keeps its files.
     let added = target.add(&manifest);
-    let number = added.inspect_err(|_| drop(target.prune(usize::MAX)))?;
+    let number = added.inspect_err(|_| drop(target.remove_unused()))?;
     if has_corrupt_copy(&manifest) {
         tracing::warn!(
             number,
             "the backup contains a corrupt database, so all older backups are kept"
         );
     } else {
-        target.prune(keep)?;
+        target.prune(&manifest, keep)?;
     }
     Ok(BackupInfo {
         copied: bytes,
@@ -332,13 +345,13 @@ fn copy_files(
         offset,
     } = source;
     let manifests = target.manifests()?;
-    let before = Before::of(manifests.values().next_back().and_then(Option::as_ref));
+    let before = Before::of(manifests.values().flatten());
     super::peer_addresses::copy_to_store(shards);
     let mut views = Vec::new();
     for shard in shards.all() {
         let view = View::open(shard, offset)?;
-        let plan = |CheckpointFile { name, len }: &CheckpointFile| {
-            let tail = tail(&view.path.join(name), *len)?;
+        let plan = |CheckpointFile { name, path, len }: &CheckpointFile| {
+            let tail = tail(path, *len)?;
             // A restored older disk image reuses file names for different contents, so the end of the file is compared too.
             let id = FileId {
                 store: shard.id,
@@ -349,6 +362,7 @@ fn copy_files(
             let known = known.filter(|file| file.tail == tail && target.has(file.hash, *len));
             Ok(PlannedFile {
                 name: name.clone(),
+                path: path.clone(),
                 len: *len,
                 tail,
                 known,
@@ -374,8 +388,8 @@ fn copy_files(
     };
     let mut stored = Vec::new();
     let mut with_corrupt_garbage = Vec::new();
-    for (shard, view, files) in &views {
-        let files = files.iter().map(|file| copying.file(&view.path, file));
+    for (shard, _, files) in &views {
+        let files = files.iter().map(|file| copying.file(file));
         let mut files = files.collect::<Result<Vec<_>, _>>()?;
         let suspects = std::mem::take(&mut copying.suspects);
         if let Some(Suspect { name, fault }) = suspects.first() {
@@ -401,6 +415,7 @@ fn copy_files(
         taken: wall_time().0,
         peer: peer.to_string(),
         identity,
+        config: copy_config(shards.home(), target)?,
         shards: stored,
     };
     Ok(Copied {
@@ -410,9 +425,19 @@ fn copy_files(
     })
 }
 
+fn copy_config(home: &Path, target: &Target) -> Result<Option<(Hash, u64)>, BackupError> {
+    let path = home.join(CONFIG_FILE);
+    match File::open(&path) {
+        Ok(file) => target.take_in(file, &mut |_| Ok(())).map(Some),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(failed(&path)(error)),
+    }
+}
+
 /// A checkpoint of a store's files, which is removed on drop.
 struct View<'a> {
     path: PathBuf,
+    checkpoint: Checkpoint,
     _in_use: parking_lot::MutexGuard<'a, ()>,
     files: Vec<CheckpointFile>,
 }
@@ -421,6 +446,7 @@ struct View<'a> {
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct CheckpointFile {
     name: String,
+    path: PathBuf,
     len: u64,
 }
 
@@ -434,25 +460,27 @@ impl<'a> View<'a> {
         let path = path.join("store");
         let mut view = Self {
             path: path.clone(),
+            checkpoint: Checkpoint::default(),
             _in_use: in_use,
             files: Vec::new(),
         };
-        shard
+        view.checkpoint = shard
             .read(|store| store.checkpoint(&path))
             .map_err(store_failed)?;
         crate::clock::saved::back_up_offset(&path, offset).map_err(failed(&path))?;
+        let mut paths = view.checkpoint.in_place.clone();
         for entry in fs::read_dir(&path).map_err(failed(&path))? {
-            let entry = entry.map_err(failed(&path))?;
-            let len = fs::symlink_metadata(entry.path())
-                .map_err(failed(&path))?
-                .len();
-            let name = entry
-                .file_name()
-                .into_string()
-                .map_err(|name| BackupError::Damaged {
-                    what: format!("{}", name.display()),
+            paths.push(entry.map_err(failed(&path))?.path());
+        }
+        for path in paths {
+            let len = fs::symlink_metadata(&path).map_err(failed(&path))?.len();
+            let name = path.file_name().and_then(|name| name.to_str());
+            let name = name
+                .map(str::to_owned)
+                .ok_or_else(|| BackupError::Damaged {
+                    what: format!("{}", path.display()),
                 })?;
-            view.files.push(CheckpointFile { name, len });
+            view.files.push(CheckpointFile { name, path, len });
         }
         view.files.sort();
         Ok(view)
@@ -469,12 +497,12 @@ impl Drop for View<'_> {
 /// What identifies a store's file from one backup to the next, besides its tail.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct FileId<'a> {
-    store: crate::store::StoreId,
+    store: StoreId,
     name: &'a str,
     len: u64,
 }
 
-/// A file of the last backup.
+/// A file of an earlier backup.
 #[derive(Clone, Copy)]
 struct KnownFile {
     hash: Hash,
@@ -483,13 +511,13 @@ struct KnownFile {
     is_checked: bool,
 }
 
-/// The files of the last backup.
+/// The files of the earlier backups, each as the latest one with it has recorded it.
 struct Before<'a>(BTreeMap<FileId<'a>, KnownFile>);
 
 impl<'a> Before<'a> {
-    fn of(manifest: Option<&'a Manifest>) -> Self {
+    fn of(manifests: impl Iterator<Item = &'a Manifest>) -> Self {
         let mut files = BTreeMap::new();
-        for shard in manifest.into_iter().flat_map(|manifest| &manifest.shards) {
+        for shard in manifests.flat_map(|manifest| &manifest.shards) {
             let is_checked = shard.format >= FIRST_CHECKED_FORMAT && !is_marked_corrupt(shard);
             for file in &shard.files {
                 let key = FileId {
@@ -511,9 +539,10 @@ impl<'a> Before<'a> {
 
 struct PlannedFile {
     name: String,
+    path: PathBuf,
     len: u64,
     tail: Hash,
-    /// Set if the last backup already has the file.
+    /// Set if an earlier backup already has the file.
     known: Option<KnownFile>,
 }
 
@@ -552,8 +581,8 @@ impl Copying<'_> {
         })
     }
 
-    /// Copies one file, unless the last backup has it intact.
-    fn file(&mut self, view: &Path, file: &PlannedFile) -> Result<StoredFile, BackupError> {
+    /// Copies one file, unless an earlier backup has it intact.
+    fn file(&mut self, file: &PlannedFile) -> Result<StoredFile, BackupError> {
         let hash = match file.known {
             Some(known)
                 if known.is_checked
@@ -565,9 +594,9 @@ impl Copying<'_> {
             // The node's own file may be intact.
             Some(_) => {
                 self.missing += file.len;
-                self.copy(view, file)?
+                self.copy(file)?
             }
-            None => self.copy(view, file)?,
+            None => self.copy(file)?,
         };
         Ok(StoredFile {
             hash,
@@ -578,10 +607,10 @@ impl Copying<'_> {
     }
 
     /// Copies one file, and checks the copy.
-    fn copy(&mut self, view: &Path, file: &PlannedFile) -> Result<Hash, BackupError> {
+    fn copy(&mut self, file: &PlannedFile) -> Result<Hash, BackupError> {
         let target = self.target;
-        let path = view.join(&file.name);
-        let from = File::open(&path).map_err(failed(&path))?;
+        let path = &file.path;
+        let from = File::open(path).map_err(failed(path))?;
         let (hash, copied) = target.take_in(from, &mut |bytes| {
             self.missing = self.missing.saturating_sub(bytes);
             self.advance(bytes)?;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
-use kvdb_platform::fs::{open_to_sync, sync_directory};
+use kvdb_platform::fs::{open_to_sync, sync_directory, sync_file};
 use kvdb_platform::paths::is_file_name;
 use kvdb_proto::engine::internal::Space;
 use kvdb_proto::format::manifest::{Hash, Manifest};
@@ -12,7 +12,7 @@ use kvdb_proto::internal::checksums::FileFault;
 use libp2p::PeerId;
 
 use super::target::{Target, copy, failed, hash_of, is_empty};
-use super::{BackupError, BackupInfo, BackupProgress};
+use super::{BackupError, BackupInfo, BackupProgress, CONFIG_FILE};
 use crate::shards::markers::{RESTORING, WHOLE};
 use crate::shards::{identity, store_path};
 use crate::store::{RocksStore, STORE_FORMAT, check_file};
@@ -23,7 +23,7 @@ const RESTORED: &str = "kvdb.restored";
 /// Restore options.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RestoreOptions {
-    /// The backup to restore. Default: the latest.
+    /// The backup to restore. Default: the latest, unless the directory has the backups of several stores.
     pub number: Option<u64>,
     /// Also restore the identity. Use this only if the original node is gone: two nodes with one identity displace each
     /// other's connections. Otherwise the restored node generates an identity when it first starts.
@@ -45,7 +45,7 @@ pub struct BackupVerified {
 
 /// Restores a backup into empty or missing directories, one per original data directory, starting with the node's home.
 /// Verifies every file's hash. Each store gets a new id, catches up like a node that was offline, and writes under new
-/// replica ids. Blocks the thread.
+/// replica ids. Only `kvdb restore` also restores the daemon's `kvdb.toml`. Blocks the thread.
 ///
 /// # Errors
 /// See [`BackupError`]. [`crate::Node::open`] rejects a partial restore; restoring into the same directories starts over.
@@ -58,13 +58,16 @@ pub fn restore(
     options: &RestoreOptions,
     progress: &mut dyn FnMut(BackupProgress),
 ) -> Result<BackupInfo, BackupError> {
-    restore_while(backup, directories, options, &mut |at| {
+    restore_while(backup, directories, options, None, &mut |at| {
         progress(at);
         true
     })
 }
 
-/// As [`restore`], until `progress` returns `false`.
+/// Adapts the text of a backup's configuration file to the new directories.
+pub type AdaptConfig<'a> = dyn Fn(&str) -> String + 'a;
+
+/// As [`restore`], until `progress` returns `false`. With `adapt_config`, also restores the configuration file.
 ///
 /// # Errors
 /// As [`restore`], or [`BackupError::GivenUp`] after the files copied so far were removed.
@@ -72,6 +75,7 @@ pub fn restore_while(
     backup: &Path,
     directories: &[PathBuf],
     options: &RestoreOptions,
+    adapt_config: Option<&AdaptConfig<'_>>,
     progress: &mut dyn FnMut(BackupProgress) -> bool,
 ) -> Result<BackupInfo, BackupError> {
     let target = Target::read(backup)?;
@@ -84,6 +88,10 @@ pub fn restore_while(
         });
     }
     check_format(backup, &manifest)?;
+    let config = match (manifest.config, adapt_config) {
+        (Some((hash, _)), Some(adapt)) => Some(adapt(&read_config(&target, hash)?)),
+        _ => None,
+    };
     directories
         .iter()
         .try_for_each(|directory| begin(directory))?;
@@ -93,8 +101,23 @@ pub fn restore_while(
             drop(begin(directory));
         }
     })?;
+    if let (Some(config), Some(home)) = (config, directories.first()) {
+        let path = home.join(CONFIG_FILE);
+        crate::fs::write_synced(home, &path, config.as_bytes()).map_err(failed(&path))?;
+    }
     end(directories)?;
     Ok(super::info(number, &manifest))
+}
+
+fn read_config(target: &Target, hash: Hash) -> Result<String, BackupError> {
+    let object = target.object(hash);
+    let bytes = fs::read(&object).map_err(failed(&object))?;
+    if Hash::of(&bytes) != hash {
+        return Err(BackupError::Damaged {
+            what: format!("checksum mismatch in the file {hash}"),
+        });
+    }
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
 /// Refuses the stores of a later release, and the names that would lead out of a store on this system.
@@ -231,9 +254,10 @@ pub fn verify(
     let mut needed: BTreeMap<Hash, NeededFile> = BTreeMap::new();
     for (number, manifest) in target.manifests()? {
         let Some(manifest) = manifest else {
-            verified
-                .damages
-                .push(format!("the manifest of backup {number} is corrupt"));
+            verified.damages.push(format!(
+                "the manifest of backup {number} is corrupt; delete {}, since no backup frees space while it exists",
+                target.manifest_path(number).display()
+            ));
             continue;
         };
         if super::has_corrupt_copy(&manifest) {
@@ -269,7 +293,7 @@ pub fn verify(
 #[derive(Default)]
 struct NeededFile {
     len: u64,
-    /// Its name in the store; empty for the identity.
+    /// Its name in the store; empty for the identity and the configuration.
     name: String,
     backups: BTreeSet<u64>,
 }
@@ -310,7 +334,20 @@ impl NeededFile {
 
 pub(super) fn choose(target: &Target, number: Option<u64>) -> Result<(u64, Manifest), BackupError> {
     let mut manifests = target.manifests()?;
-    let number = number.or_else(|| manifests.last_key_value().map(|(last, _)| *last));
+    let number = match (number, manifests.last_key_value()) {
+        (None, Some((_, Some(latest))))
+            if !manifests.values().flatten().all(|it| latest.continues(it)) =>
+        {
+            let describe = |(number, manifest): (&u64, &Option<Manifest>)| {
+                Some(super::info(*number, manifest.as_ref()?))
+            };
+            return Err(BackupError::SeveralStores {
+                path: target.path().to_owned(),
+                backups: manifests.iter().filter_map(describe).collect(),
+            });
+        }
+        (number, latest) => number.or(latest.map(|(number, _)| *number)),
+    };
     let found = number.and_then(|number| Some((number, manifests.remove(&number)?)));
     match found {
         Some((number, Some(manifest))) => Ok((number, manifest)),
@@ -332,7 +369,7 @@ fn begin(directory: &Path) -> Result<(), BackupError> {
         if !marker.exists() && !is_empty(directory, &[])? {
             return Ok(false);
         }
-        File::create(&marker)?.sync_all()?;
+        sync_file(&File::create(&marker)?)?;
         for left in [store_path(directory), identity::path(directory)] {
             match if left.is_dir() {
                 fs::remove_dir_all(&left)
@@ -363,7 +400,7 @@ fn end(directories: &[PathBuf]) -> Result<(), BackupError> {
         let marker = directory.join(RESTORING);
         let write = || {
             fs::write(&marker, WHOLE)?;
-            open_to_sync(&marker)?.sync_all()?;
+            sync_file(&open_to_sync(&marker)?)?;
             sync_directory(directory)
         };
         write().map_err(failed(&marker))?;

@@ -6,7 +6,7 @@ use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Read, Seek as _, SeekFrom, Write as _};
 use std::path::{Path, PathBuf};
 
-use kvdb_platform::fs::{create_private_dir, rename};
+use kvdb_platform::fs::{create_private_dir, rename, sync_file};
 use kvdb_proto::format::manifest::{HEAD, Hash, Manifest};
 use kvdb_proto::limits::{BACKUP_PIECE_BYTES, BACKUP_TAIL_BYTES};
 use sha2::{Digest as _, Sha256};
@@ -170,35 +170,45 @@ impl Target {
             .manifests()?
             .last_key_value()
             .map_or(1, |(last, _)| last + 1);
-        let path = backups.join(format!("{number:08}"));
+        let path = self.manifest_path(number);
         write_synced(&backups, &path, manifest.encode().as_bytes()).map_err(failed(&path))?;
         Ok(number)
     }
 
-    /// Removes all backups but the last `keep`, and files that none needs.
-    pub(super) fn prune(&self, keep: usize) -> Result<(), BackupError> {
-        let manifests = self.manifests()?;
+    /// Removes all but the last `keep` of the backups that `newest` continues, and the files that no backup needs. A backup with a corrupt
+    /// manifest stays, since it may be another store's.
+    pub(super) fn prune(&self, newest: &Manifest, keep: usize) -> Result<(), BackupError> {
+        let manifests = self.manifests()?.into_iter();
+        let mut own: Vec<_> = manifests
+            .filter_map(|(number, manifest)| Some((number, manifest?)))
+            .filter(|(_, manifest)| newest.continues(manifest))
+            .collect();
         // The backups of a corrupt copy go first, and then the oldest.
-        let mut all: Vec<_> = manifests.iter().collect();
-        all.sort_by_key(|(_, manifest)| !manifest.as_ref().is_some_and(super::has_corrupt_copy));
-        let (old, all) = all.split_at(all.len().saturating_sub(keep));
-        for (number, _) in old {
-            let path = self.path.join(BACKUPS).join(format!("{number:08}"));
+        own.sort_by_key(|(_, manifest)| !super::has_corrupt_copy(manifest));
+        for (number, _) in own.iter().take(own.len().saturating_sub(keep)) {
+            let path = self.manifest_path(*number);
             fs::remove_file(&path).map_err(failed(&path))?;
         }
+        self.remove_unused()
+    }
+
+    /// Removes the files that no backup needs.
+    pub(super) fn remove_unused(&self) -> Result<(), BackupError> {
         // No backup may come back whose files are gone.
         sync_directory(&self.path.join(BACKUPS))?;
-        let kept: Vec<&Manifest> = all.iter().filter_map(|(_, it)| it.as_ref()).collect();
-        if kept.len() < all.len() {
-            // What a damaged one needs is not known.
-            return Ok(());
+        let mut needed = BTreeSet::new();
+        for (number, manifest) in self.manifests()? {
+            let Some(manifest) = manifest else {
+                tracing::warn!(file = %self.manifest_path(number).display(), "a backup's manifest is corrupt; no space is freed until you delete it");
+                return Ok(());
+            };
+            needed.extend(manifest.objects().map(|(hash, _)| hash.to_string().into()));
         }
-        let needed = kept
-            .iter()
-            .flat_map(|kept| kept.objects())
-            .map(|(hash, _)| hash.to_string().into())
-            .collect();
         self.retain_objects(&needed)
+    }
+
+    pub(super) fn manifest_path(&self, number: u64) -> PathBuf {
+        self.path.join(BACKUPS).join(format!("{number:08}"))
     }
 
     /// The names of all stored files.
@@ -243,7 +253,7 @@ pub(super) fn copy(
         len += read as u64;
         each(read as u64)?;
     }
-    file.sync_all().map_err(failed(to))?;
+    sync_file(&file).map_err(failed(to))?;
     Ok((Hash(hasher.finalize().into()), len))
 }
 

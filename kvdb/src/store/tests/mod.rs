@@ -1,6 +1,7 @@
 //! Tests of the store through its own doors, with write sets made by real replicas.
 
 mod building;
+mod checkpoint;
 mod checksums;
 mod contract;
 mod corrupt_tables;
