@@ -449,7 +449,7 @@ async fn no_backup_with_a_corrupt_table_is_sound() {
 
 /// The running node never reads these bytes again, but a restored one does.
 #[tokio::test(flavor = "multi_thread")]
-async fn no_backup_with_a_corrupt_footer_or_manifest_is_sound() {
+async fn backup_replaces_a_table_with_a_corrupt_footer_and_reports_a_corrupt_manifest() {
     for (part_of_name, from_end) in [(".sst", 12), ("MANIFEST-", 1)] {
         let [dir, backup] = temp_dirs();
         let (node, database) = open_demo(buffered(dir.path())).await;
@@ -468,8 +468,12 @@ async fn no_backup_with_a_corrupt_footer_or_manifest_is_sound() {
         }
         back_up(&node, backup.path(), 1).await;
         let damages = verify(backup.path(), &mut |_| {}).unwrap().damages;
-        assert!(damages[0].starts_with("backup 1 contains"), "{damages:?}");
-        assert!(damages[1].contains(part_of_name), "{damages:?}");
+        if part_of_name == ".sst" {
+            assert_eq!(damages, Vec::<String>::new(), "the tables were replaced");
+        } else {
+            assert!(damages[0].starts_with("backup 1 contains"), "{damages:?}");
+            assert!(damages[1].contains(part_of_name), "{damages:?}");
+        }
         node.close().await.unwrap();
     }
 }

@@ -17,6 +17,7 @@ mod catching_up;
 mod cluster;
 mod compact;
 mod copies;
+mod corrupt_tables;
 mod crash;
 mod discovery;
 mod drop;

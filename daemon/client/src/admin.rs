@@ -294,6 +294,12 @@ impl Database {
         self.client().call(Method::POST, &url)
     }
 
+    /// Saves the readable values of a database that does not open in a salvage file, and replaces it with an empty one. Needs no peer.
+    pub fn begin_anew(&self) -> Result<api::Repaired, ClientError> {
+        let url = self.url("/repair").with("lose", true);
+        self.client().call(Method::POST, &url)
+    }
+
     /// Discards unneeded history. `progress` receives the discarded and total blocks.
     pub fn compact(
         &self,

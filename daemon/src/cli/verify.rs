@@ -15,6 +15,7 @@ use super::names::Names;
 use super::output::{fields, note, or, print, print_lines};
 use super::progress::Progress;
 use super::server_flags::ServerArgs;
+use super::shell::quote;
 use super::stored::{missing_partitions, open};
 use crate::config::{Settings, default_file};
 use crate::problem::{Code, Problem};
@@ -32,9 +33,9 @@ pub(super) struct VerifyArgs {
     #[arg(long, value_name = "PEER", conflicts_with = "data_dir")]
     from: Option<String>,
     /// Replace this node's replica with the peer's; discarded values are saved to a file first
-    #[arg(long, requires = "from", requires = "db")]
+    #[arg(long, requires = "db", conflicts_with = "data_dir")]
     repair: bool,
-    /// Repair even if writes that the peer lacks are lost
+    /// Repair even if writes that the peer lacks are lost; without --from, empty a database that does not open
     #[arg(long, requires = "repair")]
     lose: bool,
     #[command(flatten)]
@@ -134,11 +135,27 @@ fn differences(compared: &Comparison, names: &Names) -> Vec<String> {
 
 /// `kvdb verify --repair`
 fn repair(args: &VerifyArgs) -> Result<(), Failure> {
-    // Both are required by the arguments.
-    let (Some(name), Some(from)) = (&args.db, &args.from) else {
-        return Err(Failure::bad_input("--repair requires --db and --from"));
+    let Some(name) = args
+        .db
+        .as_ref()
+        .filter(|_| args.from.is_some() || args.lose)
+    else {
+        return Err(Failure::bad_input(
+            "--repair requires --db and --from, or --lose for a database that does not open",
+        ));
     };
     let database = args.server.work_client()?.database(name);
+    let Some(from) = &args.from else {
+        let done = database.begin_anew()?;
+        note(format!(
+            "unless a peer has the database, run `kvdb import {} --db {name}` on the node's machine",
+            quote(&done.saved_to)
+        ));
+        return print(format!(
+            "database {name} begun anew; the readable values of {} keys were saved to {}",
+            done.saved_keys, done.saved_to
+        ));
+    };
     let done = database.repair(from, args.lose)?;
     let state = match done.begun_anew {
         Some(_) => "begun anew, and is coming",
@@ -151,7 +168,7 @@ fn repair(args: &VerifyArgs) -> Result<(), Failure> {
     let mut damages = done.verified.iter().flat_map(|report| &report.damages);
     if damages.any(|damage| damage.contains(".sst")) {
         note(
-            "a table file was corrupt; if `kvdb status` still reports it, repair each other corrupt database, and restart the node to remove the file",
+            "a table file was corrupt; if `kvdb status` still reports it, repair each other corrupt database, and restart the node, which then rebuilds its store",
         );
     }
     Ok(())

@@ -159,7 +159,7 @@ settings! {
         /// Write-ahead log size that triggers a flush.
         /// A larger log slows crash recovery.
         max_wal_mib: u64, default(64), range(1, MAX_SIZE_MIB);
-        /// Open a corrupt write-ahead log and lose the later writes; takes the number in the startup error.
+        /// Open a corrupt store without its unreadable writes; takes the number in the startup error or the status.
         /// The number applies to that one corruption only.
         accept_loss: LossId, value_name("NUMBER"), example("1234567890");
     }

@@ -115,11 +115,11 @@ pub(crate) fn verify_with_progress(
     }))
 }
 
-/// Replaces the replica with a peer's, after saving the local values to a file.
+/// Replaces the replica with a peer's, after saving the local values to a file. Without a peer, a replica that does not open starts empty.
 pub(crate) async fn repair(
     caller: &Caller,
     name: &DatabaseName,
-    from: PeerId,
+    from: Option<PeerId>,
     loss: RepairLoss,
 ) -> Result<api::Repaired, Problem> {
     let service = caller.authorize_maintenance(name).await?;
@@ -130,13 +130,18 @@ pub(crate) async fn repair(
             "a fleet holder may not discard writes; omit --lose, or {REPLACE_HOLDER}"
         )));
     }
+    if from.is_none() && matches!(replica, Replica::Open(_)) {
+        return Err(Problem::bad_request(format!(
+            "database {name} opens, so its repair needs a peer (--from); if no peer has it, follow the advice of `kvdb status`"
+        )));
+    }
     let node = service.node.clone();
     let owned = name.clone();
     let create = move || Ok(SalvageFile::create(node, &owned).map_err(RepairError::Save)?);
     let file = Box::new(super::blocking(create).await?);
     let path = file.path().to_owned();
     let mut document = api::Repaired::default();
-    let (saved_keys, unreadable) = if let Replica::Open(database) = replica {
+    let (saved_keys, unreadable) = if let (Replica::Open(database), Some(from)) = (replica, from) {
         let done = database.repair(from, loss, file).await;
         let done = done.inspect_err(|_| SalvageFile::remove_if_empty(&path));
         let done = done.map_err(|error| with_remedy(error, in_fleet))?;
@@ -156,7 +161,7 @@ pub(crate) async fn repair(
         (done.saved, done.unreadable)
     };
     Ok(api::Repaired {
-        from: from.to_string(),
+        from: from.map_or_default(|peer| peer.to_string()),
         saved_keys,
         saved_to: path.display().to_string(),
         unreadable: api::Unreadable {

@@ -128,7 +128,6 @@ pub mod internal {
         omits_values, read_retained_bytes, read_retained_key, restore_block, retained_bytes_key,
         retained_prefix, write_block,
     };
-    pub use crate::format::table_removal::without_table;
     pub use crate::list::conflict::is_conflict;
     pub use crate::list::gaps::{DeletedRow, MIN_GAP_TOMBSTONES, PinnedGaps, RowGaps};
     pub use crate::purge::late::{Late, LateSearch};

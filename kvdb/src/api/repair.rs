@@ -336,8 +336,8 @@ pub struct BegunAnew {
 
 impl Node {
     /// Replaces a database that is too corrupt to open ([`OpenDatabaseError::Damaged`]) with an empty one of the same
-    /// generation, which replicates from its peers once opened. The given peer must be connected and have it open. All
-    /// readable values are first passed to `salvage`. Writes that the peer lacks cannot be identified, so the caller must
+    /// generation, which replicates from its peers once opened. If a peer is given, it must be connected and have it open. All
+    /// readable values are first passed to `salvage`; without a peer, write them again afterwards. Writes that the peer lacks cannot be identified, so the caller must
     /// accept their loss.
     ///
     /// # Errors
@@ -351,7 +351,7 @@ impl Node {
     pub async fn begin_anew(
         &self,
         name: &DatabaseName,
-        from: PeerId,
+        from: Option<PeerId>,
         loss: RepairLoss,
         salvage: Box<dyn Salvage>,
     ) -> Result<BegunAnew, RepairError> {
@@ -364,7 +364,7 @@ impl Node {
 async fn begin_anew(
     node: Arc<Inner>,
     name: DatabaseName,
-    from: PeerId,
+    from: Option<PeerId>,
     loss: RepairLoss,
     salvage: Box<dyn Salvage>,
 ) -> Result<BegunAnew, RepairError> {
@@ -381,9 +381,11 @@ async fn begin_anew(
     if place.damage(&record.id).is_none() {
         return Err(RepairError::NotDamaged);
     }
-    let net = node.net().ok_or(CompareError::NoNetwork)?;
-    if !net.has_open(record.id, from).await {
-        return Err(CompareError::NotConnected { peer: from }.into());
+    if let Some(peer) = from {
+        let net = node.net().ok_or(CompareError::NoNetwork)?;
+        if !net.has_open(record.id, peer).await {
+            return Err(CompareError::NotConnected { peer }.into());
+        }
     }
     if loss == RepairLoss::Refuse {
         return Err(RepairError::NotKnown);
@@ -393,7 +395,7 @@ async fn begin_anew(
     let (saved, unreadable) = save(store, record.id, None, salvage).await?;
     blocking(move || place.begin_anew(&record)).await?;
     remove_dropped(&node);
-    tracing::warn!(%name, peer = %from, saved, "corrupt database reinitialized; it will replicate from its peers");
+    tracing::warn!(%name, saved, "corrupt database reinitialized; it will replicate from its peers");
     Ok(BegunAnew { saved, unreadable })
 }
 

@@ -130,7 +130,7 @@ fn look(shard: &Shard, options: &StoreOptions, readers: Readers) -> Look {
     let open = || {
         let mut last = String::new();
         for _ in 0..REOPEN_TRIES {
-            match RocksStore::open(&path, options) {
+            match RocksStore::reopen(&path, options) {
                 Ok(store) => {
                     shard.engine.gauge().watch(path.clone(), store.reserve());
                     return Ok(store);

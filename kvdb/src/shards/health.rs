@@ -263,7 +263,7 @@ impl Shards {
             {
                 sample.findings.add(Reason::DatabaseCorrupt, || {
                     let directory = shard.directory.display();
-                    let message = format!("a table file in {directory} is corrupt: {cause}; export any database that no other node has, and restart this node to remove the file; if it remains, the log says why");
+                    let message = format!("a table file in {directory} is corrupt: {cause}; free as much space as the store takes, and restart this node, which then rebuilds the store; if the file remains, the log says why");
                     (Subject::location(&directory), message)
                 });
             }
@@ -271,12 +271,15 @@ impl Shards {
                 let name = record.name;
                 if let Some(cause) = shard.damage(&record.id) {
                     sample.findings.add(Reason::DatabaseUnavailable, || {
-                        let message = format!("cannot open database {name}: {cause}; replace it with `kvdb verify --db {name} --from PEER --repair --lose`");
+                        let message = format!("cannot open database {name}: {cause}; replace it with `kvdb verify --db {name} --from PEER --repair --lose`, and omit `--from PEER` if no peer has it");
                         (Subject::database(&name), message)
                     });
                 } else if let Some(cause) = corrupt.get(&record.id) {
                     sample.findings.add(Reason::DatabaseCorrupt, || {
-                        let message = format!("this copy of database {name} is corrupt: {cause}; check the disk, and run `kvdb verify --db {name} --from PEER --repair` on this node");
+                        let alone = shard.read(RocksStore::loss_number).map_or_default(|number| {
+                            format!("; if no peer has it, restart with `--store-accept-loss {number}` to give up only the unreadable records")
+                        });
+                        let message = format!("this copy of database {name} is corrupt: {cause}; check the disk, and run `kvdb verify --db {name} --from PEER --repair` on this node{alone}");
                         (Subject::database(&name), message)
                     });
                 } else if !sample.databases.contains_key(&record.id) {

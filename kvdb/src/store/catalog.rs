@@ -298,6 +298,18 @@ fn next_number(inner: &Inner) -> Result<Option<u32>, StoreError> {
     inner.get(Family::Catalog, &[NEXT_NUMBER], read_next_number)
 }
 
+/// Makes sure that no number up to `used` is allocated again.
+pub(super) fn skip_numbers(
+    inner: &Inner,
+    batch: &mut WriteBatch,
+    used: u32,
+) -> Result<(), StoreError> {
+    let next = next_number(inner)?.unwrap_or(FIRST_NUMBER);
+    let next = next.max(used.saturating_add(1));
+    put(inner, batch, &[NEXT_NUMBER], versioned().u32(next));
+    Ok(())
+}
+
 /// Allocates a new database number. The allocation takes effect when `batch` is written.
 fn take_number(
     inner: &Inner,
@@ -404,7 +416,7 @@ fn note_unused(inner: &Inner, batch: &mut WriteBatch, rows: u32) {
     put(inner, batch, &unused_key(rows), &versioned());
 }
 
-fn put_database(inner: &Inner, batch: &mut WriteBatch, record: &DatabaseRecord) {
+pub(super) fn put_database(inner: &Inner, batch: &mut WriteBatch, record: &DatabaseRecord) {
     let key = database_key(&record.name);
     put(inner, batch, &key, &write_database(record));
 }
@@ -418,7 +430,7 @@ fn put_generation(inner: &Inner, batch: &mut WriteBatch, name: &DatabaseName, ne
     put(inner, batch, &generation_key(name), versioned().u64(next));
 }
 
-fn put_remainder(inner: &Inner, batch: &mut WriteBatch, number: u32, rows: u32) {
+pub(super) fn put_remainder(inner: &Inner, batch: &mut WriteBatch, number: u32, rows: u32) {
     put(inner, batch, &remainder_key(number), versioned().u32(rows));
 }
 

@@ -1,25 +1,21 @@
-//! Keeps compactions away from corrupt tables, and removes such tables when the store is opened.
+//! Keeps compactions away from corrupt tables, and saves the tables that only the running store can still read.
 //!
-//! A compaction that reads a corrupt table makes the store refuse writes, so the table's family has no compactions until it is gone.
+//! A compaction that reads a corrupt block makes the store refuse writes, so the table's family has no compactions until a
+//! [rebuild](super::rebuild) has replaced it.
 //!
-//! **A table is removed only after newer records have superseded its whole key range.** Each batch deletes a part of the range and puts the
-//! records back that a scan has just read there, so it changes no read. Only records under a number that no database has may be unreadable,
-//! and those are dropped. The table then affects no read, and a crash at any step leaves the same data.
+//! RocksDB reads a table's footer, properties and index when it opens the table. If they become corrupt afterwards, or a
+//! data block that is in the cache, the running store still has all records, but the next start would not. **The store therefore compacts such a table when a backup finds it, and looks
+//! for such tables before it stops.**
 
-use std::error::Error;
-use std::io::Read as _;
-use std::ops::Range;
-use std::path::Path;
+use std::time::Duration;
 
-use crdt::Durability;
-use kvdb_proto::format::layout::{Family, number_range};
-use kvdb_proto::internal::without_table;
-use kvdb_proto::limits::BUILD_BATCH_BYTES;
-use rocksdb::{LiveFile, WriteBatch};
+use kvdb_proto::format::layout::Family;
+use kvdb_proto::internal::checksums::{Blocks, FileFault};
+use rocksdb::{BottommostLevelCompaction, CompactOptions, ReadOptions};
 
 use super::corruption::{Place, table_number};
-use super::removal::{FAMILIES, number_of};
-use super::{RawRecord, RocksStore, StoreError, watermark};
+use super::files::{self, Table};
+use super::{RocksStore, StoreError};
 
 impl RocksStore {
     /// Turns background compactions off in the families that have a corrupt table, and on in the others.
@@ -47,106 +43,87 @@ impl RocksStore {
             .any(|it| it.column_family_name == family.name()))
     }
 
-    /// Durably supersedes all corrupt tables and returns them, unless a copy still needs a repair. Nothing else may be using the store.
-    pub(super) fn supersede_corrupt_tables(&self) -> Result<Vec<LiveFile>, Box<dyn Error>> {
-        let tables = self.corrupt_tables()?;
-        // A corrupt catalogue entry hides the numbers that its copy has.
-        let has_unknown_copy = self.0.numbers.read().values().any(|it| it.number == 0);
-        if tables.is_empty() || has_unknown_copy || !self.corrupt().is_empty() {
-            return Ok(Vec::new());
-        }
-        // They read records under numbers that no database has.
-        self.clear_leftovers()?;
-        for table in &tables {
-            let is_family = |family: &Family| table.column_family_name == family.name();
-            let family = FAMILIES.into_iter().find(is_family);
-            let family = family.ok_or("it belongs to the catalogue; replace the node")?;
-            let start = table.start_key.clone().unwrap_or_default();
-            let mut end = table.end_key.clone().unwrap_or_default();
-            end.push(0);
-            self.supersede(family, &(start..end))?;
-        }
-        self.0.flush()?;
-        Ok(tables)
-    }
-
-    fn supersede(&self, family: Family, range: &Range<Vec<u8>>) -> Result<(), Box<dyn Error>> {
+    /// Rewrites the corrupt tables that can still be read, and returns whether it has replaced any. Checks the data blocks only of
+    /// `suspects` and of the tables with a finding. Checks the newest tables first, and no more after `limit`. Blocks the thread.
+    pub(crate) fn rescue_tables(
+        &self,
+        suspects: &[&str],
+        limit: Duration,
+    ) -> Result<bool, StoreError> {
+        let known = self.corrupt_tables()?;
         let inner = &self.0.inner;
-        let mut needed = inner.table_bytes(family, range);
-        if family == Family::Values {
-            needed += self.blob_bytes()?.0;
-        }
-        if needed > self.space()?.for_rewrites() {
-            return Err(
-                format!("no space to rewrite {needed} bytes; free some, and restart").into(),
-            );
-        }
-        let first = u32::from_be_bytes(*range.start.first_chunk().ok_or("its keys are unknown")?);
-        let last = u32::from_be_bytes(*range.end.first_chunk().ok_or("its keys are unknown")?);
-        let copies = self.0.numbers.read();
-        let mut start = range.start.clone();
-        let mut records = Vec::new();
-        let mut bytes = 0;
-        for number in first..=last {
-            let own = number_range(number);
-            let part = own.start.max(range.start.clone())..own.end.min(range.end.clone());
-            for found in inner.scan(family, part, |key, value| {
-                Ok((key.to_vec(), value.to_vec()))
-            }) {
-                let (key, value) = match found {
-                    Err(error) if error.is_corruption() => {
-                        let owner = copies
-                            .values()
-                            .find(|it| number_of(family, ***it) == number);
-                        let Some(owner) = owner else { break };
-                        inner.corruption.record(Place::Copy(owner.values), &error);
-                        return Err(error.into());
+        let began = crate::clock::now();
+        let mut tables = files::tables(inner)?;
+        tables.sort_by_key(|table| table.level);
+        let mut faulty = Vec::new();
+        for table in tables.into_iter().take_while(|_| began.elapsed() < limit) {
+            let is_suspect = suspects.contains(&table.name.as_str())
+                || known.iter().any(|it| it.name.ends_with(&table.name));
+            let blocks = if is_suspect {
+                Blocks::All
+            } else {
+                Blocks::Metadata
+            };
+            match files::check_table(&self.path().join(&table.name), blocks) {
+                // A compaction may have deleted it.
+                Ok(()) | Err(FileFault::Unreadable(_)) => {}
+                Err(fault) => {
+                    if let Some(number) = table_number(&table.name) {
+                        let cause = format!("{}: {fault}", table.name);
+                        inner.corruption.record(Place::Table(number), &cause);
                     }
-                    found => found?,
-                };
-                if bytes > BUILD_BATCH_BYTES {
-                    self.replace_range(family, &start, &key, std::mem::take(&mut records))?;
-                    start.clone_from(&key);
-                    bytes = 0;
+                    faulty.push(table);
                 }
-                bytes += key.len() + value.len();
-                records.push((key, value));
             }
         }
-        Ok(self.replace_range(family, &start, &range.end, records)?)
-    }
-
-    /// Atomically makes `records` the only ones from `start` to before `end`.
-    fn replace_range(
-        &self,
-        family: Family,
-        start: &[u8],
-        end: &[u8],
-        records: Vec<RawRecord>,
-    ) -> Result<(), StoreError> {
-        let handle = self.0.inner.family(family);
-        let mut batch = WriteBatch::default();
-        batch.delete_range_cf(handle, start, end);
-        for (key, value) in records {
-            batch.put_cf(handle, key, value);
+        let mut has_replaced = false;
+        for table in &faulty {
+            let file = self.path().join(&table.name);
+            match self.rewrite_table(table) {
+                Ok(()) => {
+                    tracing::warn!(file = %file.display(), "replaced a corrupt table without losing a record; check the disk");
+                    has_replaced = true;
+                }
+                Err(error) => {
+                    tracing::warn!(file = %file.display(), %error, "cannot replace a corrupt table; see `kvdb status`");
+                }
+            }
         }
-        self.0.inner.write(batch, Durability::Buffered)
+        // This also forgets the findings of the replaced tables.
+        self.corrupt_tables()?;
+        Ok(has_replaced)
     }
-}
 
-/// Atomically removes superseded tables from the manifest of a closed and locked store. RocksDB deletes their files when it opens.
-pub(super) fn unlink(directory: &Path, tables: &[LiveFile]) -> Result<(), Box<dyn Error>> {
-    let (manifest_number, mut file) = watermark::open_manifest(directory)?;
-    let mut manifest = Vec::new();
-    file.read_to_end(&mut manifest)?;
-    // Windows may refuse to replace an open file.
-    drop(file);
-    for table in tables {
-        let level = u8::try_from(table.level)?;
-        let number = table_number(&table.name).ok_or("its name has no number")?;
-        let edited = without_table(manifest, &table.column_family_name, level, number);
-        manifest = edited.ok_or("the manifest has an unknown layout")?;
+    fn rewrite_table(&self, table: &Table) -> Result<(), Box<dyn std::error::Error>> {
+        let inner = &self.0.inner;
+        let is_live = || files::tables(inner).map(|all| all.iter().any(|it| it.name == table.name));
+        if !is_live()? {
+            return Ok(());
+        }
+        crate::fs::check_space(self.path(), self.reserve() / 2, 0)?;
+        let family = inner.family(table.family);
+        // Read what the compaction will read, because its failure would stop all writes.
+        let mut read = ReadOptions::default();
+        read.set_iterate_range(table.keys.clone());
+        #[expect(deprecated, reason = "a compaction also reads deleted ranges")]
+        read.set_ignore_range_deletions(true);
+        let mut cursor = inner.rocks().raw_iterator_cf_opt(family, read);
+        cursor.seek_to_first();
+        while cursor.valid() {
+            cursor.next();
+        }
+        cursor.status()?;
+        drop(cursor);
+        let mut options = CompactOptions::default();
+        options.set_exclusive_manual_compaction(false);
+        options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
+        let keys = &table.keys;
+        inner
+            .rocks()
+            .compact_range_cf_opt(family, Some(&keys.start), Some(&keys.end), &options);
+        if is_live()? {
+            return Err("the compaction failed".into());
+        }
+        Ok(())
     }
-    let path = directory.join(format!("MANIFEST-{manifest_number:06}"));
-    Ok(crate::fs::write_synced(directory, &path, &manifest)?)
 }

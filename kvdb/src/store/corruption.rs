@@ -5,8 +5,8 @@
 //!
 //! A failed compaction names no database. Its finding is *unlocated* until a scan of all copies has replaced it with theirs.
 //!
-//! A checksum mismatch in a table is also a finding about that table, which lasts until [`corrupt_tables`](super::corrupt_tables) or a
-//! removal has deleted it.
+//! Corruption in a table is also a finding about that table, which lasts until a compaction, a removal or a
+//! [rebuild](super::rebuild) has deleted it.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -54,7 +54,8 @@ pub(super) fn table_number(text: &str) -> Option<u64> {
 
 /// The table that a cause shows to be corrupt. A failed read may succeed later, so it does not count.
 fn table_in(cause: &str) -> Option<u64> {
-    table_number(cause).filter(|_| cause.contains("checksum mismatch"))
+    let signs = ["Corruption", "checksum mismatch", "layout is unknown"];
+    table_number(cause).filter(|_| signs.iter().any(|sign| cause.contains(sign)))
 }
 
 impl Corruption {
@@ -216,6 +217,7 @@ impl RocksStore {
         corruption.record(Place::Unlocated, &cause);
         self.locate_corruption()?;
         self.forget_replaced_copies();
+        self.corrupt_tables()?;
         Ok(corruption.text())
     }
 

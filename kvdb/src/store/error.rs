@@ -70,7 +70,7 @@ pub enum StoreOpenError {
         /// The I/O error.
         source: io::Error,
     },
-    /// Committed writes are lost: the write-ahead log is corrupt, or a file is missing or truncated.
+    /// Committed writes are lost: the write-ahead log is corrupt, or a file is missing, truncated or corrupt.
     #[error(
         "the store at {path:?} has lost committed writes: {cause}; put its files back or restore a backup, or to open it without \
          those writes, set store.accept_loss = {number}"

@@ -1,13 +1,14 @@
 //! Lists and checks RocksDB's numbered files.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use kvdb_platform::fs::FileExt as _;
 use kvdb_proto::format::layout::Family;
 use kvdb_proto::format::wal::Flushed;
-use kvdb_proto::internal::checksums::{self, FileFault};
+use kvdb_proto::internal::checksums::{self, Blocks, FileFault};
 
 use super::options::{Files, Logs, Tuning};
 use super::rocks::{Inner, Rocks};
@@ -54,7 +55,6 @@ pub(super) fn open_to_list(directory: &Path) -> Result<Inner, StoreError> {
 
 /// Checks the bytes at `path` against their checksums, if `name` is that of a table, blob or manifest file. Blocks the thread.
 pub(crate) fn check_file(name: &str, path: &Path) -> Result<(), FileFault> {
-    let unreadable = |error: io::Error| FileFault::Unreadable(error.to_string());
     let file = fs::File::open(path).map_err(unreadable)?;
     let len = file.metadata().map_err(unreadable)?.len();
     if name.starts_with("MANIFEST-") {
@@ -65,6 +65,45 @@ pub(crate) fn check_file(name: &str, path: &Path) -> Result<(), FileFault> {
     }
     let read_at = |offset, into: &mut [u8]| file.read_exact_at(into, offset).map_err(unreadable);
     checksums::check(name, len, &read_at)
+}
+
+/// Checks some blocks of a table against their checksums. Blocks the thread.
+pub(super) fn check_table(path: &Path, blocks: Blocks) -> Result<(), FileFault> {
+    let file = fs::File::open(path).map_err(unreadable)?;
+    let len = file.metadata().map_err(unreadable)?.len();
+    let read_at = |offset, into: &mut [u8]| file.read_exact_at(into, offset).map_err(unreadable);
+    checksums::check_table(len, &read_at, blocks)
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "an argument of `map_err`")]
+fn unreadable(error: io::Error) -> FileFault {
+    FileFault::Unreadable(error.to_string())
+}
+
+/// A table that RocksDB refers to.
+pub(super) struct Table {
+    pub(super) name: String,
+    pub(super) family: Family,
+    pub(super) level: i32,
+    pub(super) len: u64,
+    pub(super) keys: Range<Vec<u8>>,
+}
+
+pub(super) fn tables(inner: &Inner) -> Result<Vec<Table>, StoreError> {
+    let describe = |file: rocksdb::LiveFile| {
+        let mut families = Family::ALL.into_iter();
+        let mut end = file.end_key.unwrap_or_default();
+        end.push(0);
+        Some(Table {
+            name: file.name.trim_start_matches('/').to_owned(),
+            family: families.find(|it| it.name() == file.column_family_name)?,
+            level: file.level,
+            len: file.size as u64,
+            keys: file.start_key.unwrap_or_default()..end,
+        })
+    };
+    let files = inner.rocks().live_files()?;
+    Ok(files.into_iter().filter_map(describe).collect())
 }
 
 /// The tables and blob files that RocksDB refers to, with their lengths.

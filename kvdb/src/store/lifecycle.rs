@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use kvdb_platform::paths::plain;
 use kvdb_proto::engine::internal::Space;
@@ -16,15 +17,20 @@ use super::conflicts::Conflicts;
 use super::directory::{Directory, Stage, unusable};
 use super::error::Locate as _;
 use super::migrate::{self, MIGRATIONS, Migration};
+use super::rebuild::{self, Rebuild};
 use super::recovery::Recovery;
 use super::rocks::Inner;
 use super::{
-    RocksStore, Shared, StoreError, StoreId, StoreOpenError, StoreOptions, catalog, corrupt_tables,
-    files, moving, staging,
+    RocksStore, Shared, StoreError, StoreId, StoreOpenError, StoreOptions, catalog, files, moving,
+    staging,
 };
 
+/// How long a stop looks for tables that the next start could not open.
+const LAST_CHECK: Duration = Duration::from_secs(1);
+
 impl RocksStore {
-    /// Opens or creates a store in a dedicated directory. A new store is private to its user.
+    /// Opens or creates a store in a dedicated directory. A new store is private to its user. If the store has a corrupt table that no
+    /// database needs, this first copies its records into new files.
     ///
     /// # Errors
     /// The store is locked, corrupt or in a newer format, or the directory is unusable or holds unrelated files.
@@ -33,29 +39,23 @@ impl RocksStore {
     /// Torn writes after the last sync are discarded. A loss of synced writes is an error unless
     /// [`StoreOptions::accept_loss`] names it; [`RocksStore::accepted_loss`] then reports it.
     pub fn open(path: &Path, options: &StoreOptions) -> Result<Self, StoreOpenError> {
-        let store = Self::open_with(path, options, MIGRATIONS)?;
-        // A second opening would not report the loss.
-        if store.accepted_loss().is_some() {
-            return Ok(store);
-        }
-        let tables = store.supersede_corrupt_tables().unwrap_or_else(|error| {
-            tracing::warn!(store = %path.display(), %error, "cannot remove a corrupt table");
-            Vec::new()
-        });
-        if tables.is_empty() {
-            return Ok(store);
-        }
-        let lock = Arc::clone(&store.0.directory);
-        drop(store);
-        match corrupt_tables::unlink(path, &tables) {
-            Ok(()) => {
-                tracing::warn!(store = %path.display(), count = tables.len(), "removed corrupt tables");
+        let rebuilt = match Self::reopen(path, options) {
+            Ok(store) if !store.needs_rebuild(options) => return Ok(store),
+            Ok(store) => {
+                drop(store);
+                let rebuilt = Rebuild::prepare(plain(path), options).and_then(Rebuild::run);
+                rebuilt.unwrap_or_else(|error| {
+                    tracing::warn!(%error, "cannot rebuild the store, so its corrupt files remain");
+                    None
+                })
             }
-            Err(error) => {
-                tracing::warn!(store = %path.display(), %error, "cannot remove a corrupt table");
-            }
-        }
-        drop(lock);
+            Err(error) => rebuild::after_failure(plain(path), options, error)?,
+        };
+        Self::open_after(rebuilt, path, options, MIGRATIONS)
+    }
+
+    /// As [`RocksStore::open`], but never rebuilds the store, which takes long and may change its id.
+    pub(crate) fn reopen(path: &Path, options: &StoreOptions) -> Result<Self, StoreOpenError> {
         Self::open_with(path, options, MIGRATIONS)
     }
 
@@ -66,6 +66,7 @@ impl RocksStore {
     pub fn open_read_only(path: &Path, options: &StoreOptions) -> Result<Self, StoreOpenError> {
         let path = plain(path);
         let (directory, stage, format) = Directory::lock_shared(path)?;
+        rebuild::swap::check_finished(path).map_err(unusable(path))?;
         // No migration changes a record, so none has to run.
         migrate::steps(path, format, MIGRATIONS)?;
         let inner = Recovery {
@@ -84,8 +85,19 @@ impl RocksStore {
         options: &StoreOptions,
         migrations: &'static [Migration],
     ) -> Result<Self, StoreOpenError> {
+        Self::open_after(None, path, options, migrations)
+    }
+
+    /// `lost_in_rebuild` is the loss that a rebuild has just accepted.
+    fn open_after(
+        lost_in_rebuild: Option<String>,
+        path: &Path,
+        options: &StoreOptions,
+        migrations: &'static [Migration],
+    ) -> Result<Self, StoreOpenError> {
         let path = plain(path);
         let (directory, stage, format) = Directory::lock(path)?;
+        rebuild::swap::finish(path).map_err(unusable(path))?;
         let steps = migrate::steps(path, format, migrations)?;
         // Remove leftover snapshot files before RocksDB writes anything, since they may have filled the disk.
         staging::remove_files(path, "");
@@ -96,6 +108,7 @@ impl RocksStore {
             format,
         }
         .open()?;
+        let lost = lost.or(lost_in_rebuild);
         // Recovery has moved the log's contents into tables.
         let recovered = inner.rocks().latest_sequence_number();
         inner
@@ -141,7 +154,7 @@ impl RocksStore {
         Ok(store)
     }
 
-    fn new(
+    pub(super) fn new(
         inner: Inner,
         directory: Directory,
         id: StoreId,
@@ -182,6 +195,9 @@ impl RocksStore {
     /// Empties the log and cancels manual compactions, without waiting for readers. The engine must have stopped.
     pub(crate) fn shut_down(&self) {
         if !self.0.stopping.swap(true, Ordering::AcqRel) {
+            if let Err(error) = self.rescue_tables(&[], LAST_CHECK) {
+                tracing::warn!(%error, "cannot check the store's tables");
+            }
             // Flush first, because cancelling background work also disables flushes.
             self.0.close();
             if self.0.reclaiming.is_locked() {
@@ -251,7 +267,7 @@ fn stored_id(inner: &Inner) -> Result<StoreId, StoreError> {
         .ok_or_else(|| Malformed("the store's own record is missing").at(Family::Catalog, &[]))
 }
 
-fn damaged(path: &Path) -> impl FnOnce(StoreError) -> StoreOpenError {
+pub(super) fn damaged(path: &Path) -> impl FnOnce(StoreError) -> StoreOpenError {
     move |source| StoreOpenError::Damaged {
         path: path.to_owned(),
         source,

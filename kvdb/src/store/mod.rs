@@ -11,7 +11,7 @@
 //! | `store/wal_padding.rs` | The WAL is opened without `O_APPEND`, and replay skips zeros |
 //! | `store/wal_padding.rs` | The newest WAL is the live one, which `async_wal_precreate` would change |
 //! | `format/wal.rs` | Record kinds 9, 10 and from 128 up hold no data, and no new manifest tag precedes the last sequence number |
-//! | `format/table_removal.rs` | The manifest's records that add a family and delete a table |
+//! | `store/rebuild/stand_in.rs` | A table of format version 5 ends in a footer of 53 bytes, and may have unused bytes before it |
 //! | `store/files.rs`, `store/recovery.rs`, `store/error.rs`, `store/corruption.rs` | The wording of a debug property and of some errors |
 //! | `format/checksums.rs` | The layout of blob files, and of tables with the default format, checksum and index |
 //! | `store/recovery.rs` | After opening, new files get higher numbers than all files in the directory |
@@ -39,6 +39,7 @@ mod migrate;
 mod mirror;
 mod moving;
 mod options;
+mod rebuild;
 mod reclaim;
 mod recovery;
 mod removal;

@@ -27,7 +27,7 @@ pub struct StoreOptions {
     /// Maximum open files per store. Default: the lower of 512 and half the process limit.
     pub max_open_files: i32,
     /// Opens the store despite the loss with this number, from
-    /// [`StoreOpenError::DamagedLog`](super::StoreOpenError::DamagedLog). The missing writes return only if peers
+    /// [`StoreOpenError::DamagedLog`](super::StoreOpenError::DamagedLog) or the condition `database_corrupt`. The missing writes return only if peers
     /// have them. Any other loss is still an error.
     pub accept_loss: Option<u32>,
 }

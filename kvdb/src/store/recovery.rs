@@ -186,6 +186,23 @@ impl Recovery<'_> {
         }
     }
 
+    /// Fails if the log or the manifest has lost writes.
+    pub(super) fn check_log(&self) -> Result<(), StoreOpenError> {
+        let lost = self.read_files()?.loss(self.stage);
+        lost.map_or(Ok(()), |cause| Err(self.refusal(&cause)))
+    }
+
+    /// Opens RocksDB without changing any file, and accepts other tables in the place of those that the manifest names.
+    pub(super) fn open_with_stand_ins(&self) -> Result<Inner, StoreOpenError> {
+        let mut options = self.rocks_options(Logs::Tracked);
+        let options = options.get_options_from_string("verify_sst_unique_id_in_manifest=false");
+        let families = self.tuning().families();
+        let rocks = options.and_then(|options| {
+            Rocks::open_cf_descriptors_read_only(&options, self.path, families, false)
+        });
+        rocks.map(Inner::new).map_err(|error| self.failed(error))
+    }
+
     fn read_files(&self) -> Result<StoreFiles, StoreOpenError> {
         StoreFiles::read(self.path, self.stage).map_err(|error| self.failed(error))
     }

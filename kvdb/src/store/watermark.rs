@@ -12,7 +12,7 @@ use kvdb_proto::format::wal::Flushed;
 use kvdb_proto::format::watermark::Watermark;
 use parking_lot::Mutex;
 
-const FILE: &str = "kvdb.synced";
+pub(super) const FILE: &str = "kvdb.synced";
 
 /// The watermark of an open store. Does nothing before [`WatermarkFile::create`], and so in a read-only store.
 #[derive(Debug, Default)]

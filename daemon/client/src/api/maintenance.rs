@@ -58,6 +58,7 @@ pub struct Repaired {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Comparison>)]
     pub compared: Option<Option<Comparison>>,
+    /// The peer; empty if none was given.
     pub from: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub repaired: Option<bool>,

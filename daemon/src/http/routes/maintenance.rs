@@ -38,7 +38,11 @@ const PROGRESS: Param = param(
     Flag,
     "Stream the progress and the result as NDJSON",
 );
-const SOURCE: Param = param("from", RequiredText, "The id of the peer to copy from");
+const SOURCE: Param = param(
+    "from",
+    Text,
+    "The id of the peer to copy from; optional for a database that does not open",
+);
 const LOSE: Param = param("lose", Flag, "Accept losing writes that the peer lacks");
 const CID: Param = param("cid", Text, "The block to discard");
 const ALL: Param = param("all", Flag, "Discard all blocks");
@@ -114,7 +118,10 @@ async fn disagreements(call: Call) -> Reply<api::Disagreements> {
     responses((status = 200, body = api::Repaired)))]
 async fn repair(call: Call) -> Reply<api::Repaired> {
     let name = call.database()?;
-    let from = resolve_peer(&call.caller, &call.params.required::<String>(SOURCE)?).await?;
+    let from = match call.params.text(SOURCE) {
+        Some(text) => Some(resolve_peer(&call.caller, text).await?),
+        None => None,
+    };
     let loss = if call.params.flag(LOSE) {
         RepairLoss::Accept
     } else {

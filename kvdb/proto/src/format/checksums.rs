@@ -39,6 +39,7 @@ const XXH3: u8 = 4;
 const BLOCK_TRAILER_BYTES: usize = 5;
 /// The index's key in the metaindex.
 const INDEX_KEY: &[u8] = b"rocksdb.index";
+const FILTER_KEY_START: &[u8] = b"fullfilter.";
 /// The other bits of a block's number of restart points are flags.
 const RESTARTS_MASK: u32 = (1 << 28) - 1;
 
@@ -64,9 +65,25 @@ pub fn check(name: &str, len: u64, read_at: &ReadAt<'_>) -> Result<(), FileFault
     let file = Reader { read_at, len };
     match name.rsplit_once('.') {
         Some((_, "blob")) => check_blobs(file),
-        Some((_, "sst")) => check_table(file),
+        Some((_, "sst")) => check_blocks(file, Blocks::All),
         _ => Ok(()),
     }
+}
+
+/// The blocks of a table to check.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Blocks {
+    /// Those without which RocksDB can read none of the table: all but the data blocks and the filter.
+    Essential,
+    /// All but the data blocks.
+    Metadata,
+    /// Every block.
+    All,
+}
+
+/// Checks the footer and some blocks of a table of `len` bytes.
+pub fn check_table(len: u64, read_at: &ReadAt<'_>, blocks: Blocks) -> Result<(), FileFault> {
+    check_blocks(Reader { read_at, len }, blocks)
 }
 
 fn ensure(is_intact: bool, offset: u64) -> Result<(), FileFault> {
@@ -156,7 +173,7 @@ fn mask(crc: u32) -> u32 {
     crc.rotate_right(15).wrapping_add(0xa282_ead8)
 }
 
-fn check_table(file: Reader<'_>) -> Result<(), FileFault> {
+fn check_blocks(file: Reader<'_>, blocks: Blocks) -> Result<(), FileFault> {
     let offset = file.len.saturating_sub(TABLE_FOOTER_BYTES as u64);
     let footer: [u8; TABLE_FOOTER_BYTES] = file.array(offset)?;
     let (_, mut end) = footer.split_at(TABLE_FOOTER_BYTES - 12);
@@ -170,7 +187,7 @@ fn check_table(file: Reader<'_>) -> Result<(), FileFault> {
     let stored = fields.get_u32_le();
     let salt = fields.get_u32_le();
     let len = u64::from(fields.get_u32_le());
-    let table = Table { file, salt };
+    let table = Table { file, salt, blocks };
     // The checksum covers the whole footer, with zeros in its own place.
     let [mut summed @ .., last] = footer;
     summed[5..9].fill(0);
@@ -193,6 +210,7 @@ struct Table<'a> {
     file: Reader<'a>,
     /// Makes the checksums differ from those of the same bytes in another table.
     salt: u32,
+    blocks: Blocks,
 }
 
 impl Table<'_> {
@@ -228,10 +246,13 @@ impl Table<'_> {
         let mut rest = entries(&contents).ok_or(FileFault::UnknownLayout)?;
         while !rest.is_empty() {
             let entry = take_entry(&mut rest, kind).ok_or(FileFault::UnknownLayout)?;
-            if kind == IndexKind::Meta && entry.key == INDEX_KEY {
-                self.check_index(entry.block, IndexKind::Data)?;
-            } else {
-                self.check_block(entry.block)?;
+            match (kind, self.blocks) {
+                (IndexKind::Meta, Blocks::All) if entry.key == INDEX_KEY => {
+                    self.check_index(entry.block, IndexKind::Data)?;
+                }
+                (IndexKind::Meta, Blocks::Essential) if entry.key.starts_with(FILTER_KEY_START) => {
+                }
+                _ => _ = self.check_block(entry.block)?,
             }
         }
         Ok(())

@@ -19,6 +19,5 @@ pub mod peer_addresses;
 pub mod peer_progress;
 pub mod shard_index;
 pub(crate) mod shared_values;
-pub(crate) mod table_removal;
 pub mod wal;
 pub mod watermark;

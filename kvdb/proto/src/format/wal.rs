@@ -265,12 +265,14 @@ fn unmask(masked: u32) -> u32 {
     masked.wrapping_sub(0xa282_ead8).rotate_left(15)
 }
 
+#[cfg(any(test, feature = "fuzzing"))]
 fn mask(crc: u32) -> u32 {
     crc.rotate_right(15).wrapping_add(0xa282_ead8)
 }
 
-/// Appends a record to a log or a manifest, and returns the offset of its first fragment.
-pub(super) fn append_record(log: &mut Vec<u8>, record: &[u8]) -> usize {
+/// Appends a record to a log, and returns the offset of its first fragment.
+#[cfg(any(test, feature = "fuzzing"))]
+fn append_record(log: &mut Vec<u8>, record: &[u8]) -> usize {
     let free = BLOCK_BYTES - log.len() % BLOCK_BYTES;
     if free < HEADER_BYTES {
         log.resize(log.len() + free, 0);

@@ -21,6 +21,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use kvdb_proto::limits::BACKUPS_KEPT;
 use libp2p::PeerId;
@@ -310,6 +311,8 @@ struct Copied {
     bytes: u64,
     /// The stores with a blob file that is corrupt only in values that no database has.
     with_corrupt_garbage: Vec<Arc<Shard>>,
+    /// Whether a store has since replaced a corrupt table with an intact one.
+    is_outdated: bool,
 }
 
 /// As [`copy_files`], but starts again once if a store can get rid of a corrupt file.
@@ -319,7 +322,7 @@ fn copy_sound_files(
     told: &mut dyn FnMut(BackupProgress) -> Result<(), BackupError>,
 ) -> Result<Copied, BackupError> {
     let first = copy_files(source, target, told)?;
-    let mut is_outdated = false;
+    let mut is_outdated = first.is_outdated;
     for shard in &first.with_corrupt_garbage {
         match shard.read(RocksStore::replace_blob_files) {
             Ok(()) => is_outdated = true,
@@ -388,11 +391,15 @@ fn copy_files(
     };
     let mut stored = Vec::new();
     let mut with_corrupt_garbage = Vec::new();
+    let mut is_outdated = false;
     for (shard, _, files) in &views {
         let files = files.iter().map(|file| copying.file(file));
         let mut files = files.collect::<Result<Vec<_>, _>>()?;
         let suspects = std::mem::take(&mut copying.suspects);
         if let Some(Suspect { name, fault }) = suspects.first() {
+            let names: Vec<_> = suspects.iter().map(|it| it.name.as_str()).collect();
+            let rescued = shard.read(|store| store.rescue_tables(&names, Duration::MAX));
+            is_outdated |= rescued.map_err(store_failed)?;
             let cause = format!("{name}: {fault}");
             let findings = shard.read(|store| store.find_corrupt_copies(&cause));
             let findings = findings.map_err(store_failed)?;
@@ -422,6 +429,7 @@ fn copy_files(
         manifest,
         bytes: copying.copied,
         with_corrupt_garbage,
+        is_outdated,
     })
 }
 

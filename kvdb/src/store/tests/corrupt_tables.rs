@@ -1,15 +1,18 @@
 //! Corrupt tables that several databases share.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
 use crdt::DatabaseId;
+use kvdb_proto::format::layout::read_row_key;
 use rocksdb::WaitForCompactOptions;
 use tempfile::TempDir;
 
-use super::{Fixture, Writer, copy, name, noise, open};
-use crate::store::migrate::MIGRATIONS;
-use crate::store::{CORRUPTION_FILE, Family, RawRecord, Reclaim, RocksStore, StoreOptions};
+use super::{Fixture, Writer, files, name, noise, open};
+use crate::store::{
+    CORRUPTION_FILE, Family, RawRecord, Reclaim, RocksStore, StoreOpenError, StoreOptions,
+};
 
 /// The start of the keys of the database `victim`.
 const VICTIM: [u8; 4] = [0, 0, 0, 2];
@@ -84,6 +87,8 @@ impl SharedTable {
         assert!(!path.join(CORRUPTION_FILE).exists());
         assert_eq!(*store.0.inner.corruption.paused.lock(), [false; 10]);
         assert_eq!(store.raw_records(self.family).unwrap(), self.others);
+        // No blob file of the dropped database is left.
+        assert!(store.blob_bytes().unwrap().0 < 100_000);
         compact(&store, self.family);
         store.0.flush().unwrap();
         assert_eq!(store.raw_records(self.family).unwrap(), self.others);
@@ -108,19 +113,12 @@ fn compact(store: &RocksStore, family: Family) {
 }
 
 #[test]
-fn start_removes_a_corrupt_table_and_keeps_the_other_databases_also_after_a_crash() {
+fn start_removes_a_corrupt_table_and_keeps_the_other_databases() {
     for family in [Family::Rows, Family::Values] {
         let shared = SharedTable::corrupt_at(family, |len| len / 2);
         shared.find_corruption();
         shared.drop_victim();
-        let interrupted = copy(shared.dir.path());
         shared.assert_removed_by_a_start(shared.dir.path());
-
-        let options = StoreOptions::default();
-        let store = RocksStore::open_with(interrupted.path(), &options, MIGRATIONS).unwrap();
-        assert_eq!(store.supersede_corrupt_tables().unwrap().len(), 1);
-        settle(&store);
-        shared.assert_removed_by_a_start(copy(interrupted.path()).path());
     }
 }
 
@@ -155,4 +153,198 @@ fn store_accepts_writes_after_a_compaction_has_met_a_corrupt_table() {
     drop(store);
     shared.drop_victim();
     shared.assert_removed_by_a_start(shared.dir.path());
+}
+
+/// Opens a store with the loss of its unreadable records.
+fn accept_loss(path: &Path) -> RocksStore {
+    let number = match RocksStore::open(path, &StoreOptions::default()) {
+        Ok(store) => store.loss_number().unwrap(),
+        Err(StoreOpenError::DamagedLog { number, .. }) => number,
+        Err(error) => panic!("{error}"),
+    };
+    let options = StoreOptions {
+        accept_loss: Some(number),
+        ..StoreOptions::default()
+    };
+    let store = RocksStore::open(path, &options).unwrap();
+    assert!(store.accepted_loss().is_some());
+    assert_ne!(store.loss_number().unwrap(), number);
+    store
+}
+
+fn tables(store: &RocksStore, family: Family) -> Vec<crate::store::files::Table> {
+    let mut tables = crate::store::files::tables(&store.0.inner).unwrap();
+    tables.retain(|it| it.family == family);
+    tables.sort_by(|a, b| a.name.cmp(&b.name));
+    tables
+}
+
+fn flip(file: &Path, offset: u64) {
+    let mut bytes = fs::read(file).unwrap();
+    bytes[usize::try_from(offset).unwrap()] ^= 1;
+    fs::write(file, bytes).unwrap();
+}
+
+/// Those of the records that a point read still returns.
+fn readable(path: &Path, family: Family, all: &[RawRecord]) -> Vec<RawRecord> {
+    let store = RocksStore::open_read_only(path, &StoreOptions::default()).unwrap();
+    let is_readable = |(key, _): &&RawRecord| store.0.inner.get(family, key, |_| Ok(())).is_ok();
+    all.iter().filter(is_readable).cloned().collect()
+}
+
+#[test]
+fn rebuild_keeps_the_records_around_and_between_corrupt_blocks() {
+    for (family, len) in [(Family::Rows, 300), (Family::Values, 2_000)] {
+        let mut fixture = Fixture::new();
+        let mut other = Writer::new(&fixture.store, "other");
+        other.put(&mut fixture.store, "/kept", b"1");
+        for n in 0..300 {
+            fixture.put(&format!("/{}/{n:03}", n / 100), &noise(n, len));
+        }
+        fixture.truncate(u64::MAX);
+        fixture.store.0.flush().unwrap();
+        let all = fixture.store.raw_records(family).unwrap();
+        let (dir, database) = fixture.close();
+        let is_wanted = |name: &String| match family {
+            Family::Rows => name == &tables(&open(dir.path()), family)[0].name,
+            _ => name.contains(".blob"),
+        };
+        let (file, bytes) = files(dir.path())
+            .into_iter()
+            .find(|(name, _)| is_wanted(name))
+            .unwrap();
+        for percent in [0, 33, 34, 66, 95] {
+            flip(
+                &dir.path().join(&file),
+                100 + bytes.len() as u64 * percent / 100,
+            );
+        }
+        let expected = readable(dir.path(), family, &all);
+        assert!((200..300).contains(&expected.len()), "{}", expected.len());
+        let store = accept_loss(dir.path());
+        assert!(store.raw_records(family).unwrap() == expected, "{family}");
+        assert!(store.meta(&database).is_err(), "it is incomplete");
+        assert!(store.verify(&other.replica.database()).unwrap().is_sound());
+    }
+}
+
+#[test]
+fn rebuild_keeps_the_older_records_that_a_corrupt_table_hides() {
+    // Its only data block, or its footer.
+    for offset in [|_| 10, |len| len - 20] as [fn(u64) -> u64; 2] {
+        let mut fixture = Fixture::new();
+        for n in 0..100 {
+            fixture.put(&format!("/m{n}"), b"old");
+        }
+        fixture.store.0.flush().unwrap();
+        let older = fixture.store.raw_records(Family::Rows).unwrap();
+        fixture.put("/a", b"new");
+        fixture.put("/z", b"new");
+        fixture.truncate(u64::MAX);
+        fixture.store.0.flush().unwrap();
+        let table = tables(&fixture.store, Family::Rows).pop().unwrap();
+        let (dir, _) = fixture.close();
+        flip(&dir.path().join(&table.name), offset(table.len));
+        assert_eq!(
+            accept_loss(dir.path()).raw_records(Family::Rows).unwrap(),
+            older
+        );
+    }
+}
+
+#[test]
+fn history_restores_the_rows_of_either_table_with_their_deletes_and_overwrites() {
+    let mut fixture = Fixture::new();
+    for key in ["/deleted", "/kept", "/replaced"] {
+        fixture.put(key, &noise(1, 2_000));
+    }
+    fixture.store.0.flush().unwrap();
+    fixture.writer = Writer::new(&fixture.store, "demo");
+    fixture.delete("/deleted");
+    fixture.put("/new", b"2");
+    fixture.put("/replaced", b"2");
+    fixture.store.0.flush().unwrap();
+    let rows = fixture.store.raw_records(Family::Rows).unwrap();
+    let both = tables(&fixture.store, Family::Rows);
+    assert_eq!(both.len(), 2);
+    for table in both {
+        let dir = fixture.killed();
+        flip(&dir.path().join(&table.name), table.len - 1);
+        let store = accept_loss(dir.path());
+        assert_eq!(store.raw_records(Family::Rows).unwrap(), rows);
+        let verified = store.verify(&fixture.writer.replica.database());
+        assert!(verified.unwrap().is_sound());
+    }
+}
+
+#[test]
+fn rebuild_keeps_the_neighbours_of_a_missing_table_in_a_deep_level() {
+    let mut fixture = Fixture::new();
+    let store = fixture.store.clone();
+    let inner = &store.0.inner;
+    for key in ["/a", "/b", "/c"] {
+        fixture.put(key, b"1");
+        fixture.truncate(u64::MAX);
+        fixture.store.0.flush().unwrap();
+        let start = tables(&fixture.store, Family::Rows)
+            .pop()
+            .unwrap()
+            .keys
+            .start;
+        let rows = inner.family(Family::Rows);
+        inner
+            .rocks()
+            .compact_range_cf(rows, Some(&start), Some(&start));
+    }
+    let tables = tables(&fixture.store, Family::Rows);
+    assert!(tables.len() == 3 && tables.iter().all(|it| it.level > 0));
+    let dir = fixture.killed();
+    fs::remove_file(dir.path().join(&tables[1].name)).unwrap();
+    let rows = accept_loss(dir.path()).raw_records(Family::Rows).unwrap();
+    let keys = rows
+        .iter()
+        .map(|(key, _)| read_row_key(key).unwrap().to_string());
+    assert_eq!(keys.collect::<Vec<_>>(), ["/a", "/c"]);
+}
+
+#[test]
+fn rows_outlast_the_loss_of_any_table_of_another_family() {
+    let mut fixture = Fixture::new();
+    fixture.put("/kept", &noise(1, 2_000));
+    fixture.store.0.flush().unwrap();
+    // The rows get another number than their values.
+    fixture.replace_rows("/kept");
+    fixture.store.0.flush().unwrap();
+    let dir = fixture.killed();
+    let all = crate::store::files::tables(&fixture.store.0.inner).unwrap();
+    let mut names = BTreeSet::new();
+    for table in all
+        .iter()
+        .filter(|it| !matches!(it.family, Family::Rows | Family::Values))
+    {
+        let dir = super::copy(dir.path());
+        flip(&dir.path().join(&table.name), table.len - 1);
+        let store = accept_loss(dir.path());
+        store.remove_dropped().unwrap();
+        let mut values = Vec::new();
+        for record in store.databases().unwrap() {
+            let mut save = |_: &_, siblings: &[crate::store::SavedSibling]| {
+                values.extend(siblings.iter().filter_map(|it| it.value.clone()));
+                Ok(())
+            };
+            store.salvage(&record.id, None, &mut save).unwrap();
+            names.insert(record.name.to_string());
+        }
+        assert!(values.contains(&noise(1, 2_000).into()), "{}", table.family);
+        let new = store.open_database(&name("new")).unwrap();
+        assert!(
+            store.verify(&new.id).unwrap().is_sound(),
+            "{}",
+            table.family
+        );
+    }
+    assert!(
+        names.iter().any(|it| it.starts_with("recovered-")),
+        "{names:?}"
+    );
 }

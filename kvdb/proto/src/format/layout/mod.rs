@@ -17,6 +17,9 @@ use crate::limits::MAX_INLINE_VALUE_BYTES;
 /// The first byte of every record.
 pub const RECORD_VERSION: u8 = 1;
 
+/// Replaces the metadata of a copy that has lost records, so that no node serves or replicates it.
+pub const INCOMPLETE_COPY: &[u8] = &[0];
+
 /// The column families.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Family {
@@ -484,6 +487,9 @@ impl Writer {
 }
 
 pub fn read_state(key: &[u8], record: &[u8]) -> Result<StateRecord, Malformed> {
+    if record == INCOMPLETE_COPY {
+        return Err(Malformed("the database lost records to corruption"));
+    }
     let mut key = Reader::key(key);
     key.u32()?;
     let tag = key.u8()?;
