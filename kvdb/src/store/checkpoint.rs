@@ -79,8 +79,8 @@ impl RocksStore {
         };
         copy().map_err(StoreError::directory)?;
         // The running instance may already have other files than the copied manifest names.
-        let named = files::live(&files::open_to_list(to)?)?;
-        let names = named.keys().filter_map(|path| path.file_name());
+        let live = files::live(&files::open_to_list(to)?)?;
+        let names = live.keys().filter_map(|path| path.file_name());
         checkpoint.in_place = names.map(|name| self.path().join(name)).collect();
         Ok(checkpoint)
     }

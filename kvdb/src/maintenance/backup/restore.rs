@@ -65,7 +65,7 @@ pub fn restore(
 }
 
 /// Adapts the text of a backup's configuration file to the new directories.
-pub type AdaptConfig<'a> = dyn Fn(&str) -> String + 'a;
+type AdaptConfig<'a> = dyn Fn(&str) -> String + 'a;
 
 /// As [`restore`], until `progress` returns `false`. With `adapt_config`, also restores the configuration file.
 ///
