@@ -71,7 +71,10 @@ at() { KVDB_DATA_DIR=${directories[$1]} KVDB_SERVER=127.0.0.1:$((7300 + $1)) "$w
 
 has_value() { [ "$(at "$1" get "$2" --db demo)" = "$3" ]; }
 
-has_export() { at "$1" export --siblings --db "$(basename "$2" .ndjson)" >found && cmp found "$2"; }
+# An export as release 0.8.0 and earlier wrote it.
+unmarked() { sed '1s/"kvdb_export":true,//' "$1"; }
+
+has_export() { at "$1" export --siblings --db "$(basename "$2" .ndjson)" >found && cmp <(unmarked found) <(unmarked "$2"); }
 
 # Compares every key, value, sibling, dot, stamp and expiry.
 check_exports() {

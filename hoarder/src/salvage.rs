@@ -50,7 +50,7 @@ struct SavedValue {
     encoding: Option<&'static str>,
     /// As in an export. It is never omitted, because its absence marks the files of earlier releases, which have no end record.
     expires_ms: Option<u64>,
-    /// As stored, which in a fleet is in the fleet's time.
+    /// As stored, which in a fleet is in the fleet's time. It is never omitted, because an import recognizes a salvage file by it.
     expires_unix_ms: Option<u64>,
     stamp: String,
     value: Option<String>,

@@ -122,6 +122,11 @@ fn cli_until(node: &Node, args: &[&str], codes: &[i32]) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
+/// An export as release 0.8.0 and earlier wrote it.
+fn unmarked(export: &str) -> String {
+    export.replacen(r#""kvdb_export":true,"#, "", 1)
+}
+
 fn cli(node: &Node, args: &[&str]) -> String {
     cli_until(node, args, &[RETRY])
 }
@@ -248,8 +253,8 @@ impl Release {
     fn assert_contents(self, node: &Node, expected: &str, databases: &[&str]) {
         for database in databases {
             let path = format!("{expected}/{database}.ndjson");
-            let expected = self.read(&path);
-            let found = cli(node, &["export", "--siblings", "--db", database]);
+            let expected = unmarked(&self.read(&path));
+            let found = unmarked(&cli(node, &["export", "--siblings", "--db", database]));
             let place = format!("{}/{path}", self.commit);
             assert_eq!(found.lines().count(), expected.lines().count(), "{place}");
             for (found, expected) in found.lines().zip(expected.lines()) {

@@ -49,6 +49,8 @@ pub(crate) struct Collector<'a> {
     pub(crate) report: Report,
     /// The input has several documents, which a repeated key would merge or replace.
     pub(crate) has_documents: bool,
+    /// See [`Entry::is_saved`].
+    pub(crate) is_saved: bool,
     index: KeyIndex,
     repeats: u64,
     sink: Sink<'a>,
@@ -64,6 +66,7 @@ impl<'a> Collector<'a> {
             options,
             report: Report::default(),
             has_documents: options.key_field.is_some(),
+            is_saved: false,
             index: KeyIndex::new(MEMORY_KEYS),
             repeats: 0,
             sink,
@@ -143,6 +146,7 @@ impl<'a> Collector<'a> {
             key,
             values: record.values,
             repeated: earlier.is_some(),
+            is_saved: self.is_saved,
         })
     }
 }

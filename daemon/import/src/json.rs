@@ -3,9 +3,9 @@
 use std::io::Read;
 
 use crate::collector::{Collector, Stop};
-use crate::record::Fields;
+use crate::record::{Fields, Saved};
 use crate::report::quote;
-use crate::scanner::Scanner;
+use crate::scanner::{Scanner, TRUNCATED};
 use crate::{Format, ImportError, Position, documents};
 
 pub(crate) fn read(
@@ -19,14 +19,16 @@ pub(crate) fn read(
     } else {
         Some(Format::Json)
     };
-    let responses = matches!(format, None | Some(Format::Etcd)) && is_etcd(sample);
+    let names = first_names(sample);
+    let responses = matches!(format, None | Some(Format::Etcd)) && is_etcd(&names);
     out.report.format = format.or(responses.then_some(Format::Etcd));
     let mut scanner = Scanner::new(input);
     let mut reader = Reader {
         out,
         records: 0,
         ended: false,
-        is_export: has_records,
+        saved: None,
+        resembles_export: has_records,
         advice: advice(sample),
         remaining: None,
     };
@@ -37,7 +39,12 @@ pub(crate) fn read(
             reader.array(&mut scanner)?;
         } else {
             let position = scanner.position();
-            reader.record(scanner.value(&position)?, &position)?;
+            match scanner.value(&position) {
+                Err(error) if error.cause == TRUNCATED && reader.lacks_end() => {
+                    return reader.cut_short(&position);
+                }
+                json => reader.record(json?, &position)?,
+            }
             scanner.accept(b',')?;
         }
     }
@@ -46,7 +53,10 @@ pub(crate) fn read(
             format!("etcd has {count} more keys than the input, which was exported with a limit");
         return out.incomplete(&scanner.position(), &cause);
     }
-    if reader.is_export && !reader.ended && !responses {
+    if reader.lacks_end() {
+        return reader.cut_short(&scanner.position());
+    }
+    if reader.resembles_export && reader.saved.is_none() && !reader.ended && !responses {
         out.report.incomplete = Some("the input has no end record and may be incomplete".into());
     }
     Ok(())
@@ -66,14 +76,19 @@ fn advice(mut sample: &[u8]) -> &'static str {
     }
 }
 
-/// Whether the input starts with a range response. An empty response has only a header.
-fn is_etcd(mut sample: &[u8]) -> bool {
+/// The field names of the object with which the input starts, in lower case.
+fn first_names(mut sample: &[u8]) -> Vec<String> {
     let mut names = Vec::new();
     // The sample may end anywhere.
     let _: Result<(), ImportError> = Scanner::new(&mut sample).each(*b"{}", |scanner| {
         names.push(scanner.name()?.to_ascii_lowercase());
         scanner.value(&scanner.position()).map(drop)
     });
+    names
+}
+
+/// Whether these are the fields of a range response. An empty response has only a header.
+fn is_etcd(names: &[String]) -> bool {
     let has = |wanted| names.iter().any(|name| name == wanted);
     (has("kvs") || has("header")) && !has("key") && !has("value")
 }
@@ -82,16 +97,29 @@ struct Reader<'a, 'b> {
     out: &'a mut Collector<'b>,
     records: u64,
     ended: bool,
-    /// Whether everything so far looks like `kvdb export`, which finishes with an end record.
-    is_export: bool,
+    saved: Option<Saved>,
+    /// Whether everything so far looks like an export of release 0.8.0 or earlier, which has an end record but no mark.
+    resembles_export: bool,
     advice: &'static str,
     /// The keys after etcd's last response. Each page counts its own keys and all later ones.
     remaining: Option<u64>,
 }
 
 impl Reader<'_, '_> {
+    fn lacks_end(&self) -> bool {
+        matches!(self.saved, Some(Saved::Export | Saved::Salvage)) && !self.ended
+    }
+
+    fn cut_short(&mut self, position: &Position) -> Result<(), Stop> {
+        let cause = format!(
+            "the input was cut short: it has {} whole record(s) and no end record",
+            self.records
+        );
+        self.out.incomplete(position, &cause)
+    }
+
     fn array(&mut self, scanner: &mut Scanner<'_>) -> Result<(), Stop> {
-        self.is_export = false;
+        self.resembles_export = false;
         scanner.each(*b"[]", |scanner| {
             let position = Position::Element {
                 line: scanner.line(),
@@ -140,7 +168,7 @@ impl Reader<'_, '_> {
             return self.out.push(position, documents::decode(json, field));
         }
         let fields = Fields::parse(json);
-        self.is_export &= fields.is_ok();
+        self.resembles_export &= fields.is_ok();
         let fields = fields.map_err(|cause| {
             if json.starts_with('{') {
                 format!("{cause}, {}", self.advice)
@@ -148,18 +176,22 @@ impl Reader<'_, '_> {
                 cause
             }
         });
-        let parsed = fields.and_then(|fields| {
-            if let Some(count) = fields.end_count()? {
-                self.ended = true;
-                if count != records {
-                    return Err(format!(
-                        "the end record counts {count} records, the input has {records}"
-                    ));
-                }
-                return Ok(None);
+        let end_count = fields.as_ref().map_or(Ok(None), Fields::end_count);
+        if let Ok(Some(count)) = end_count {
+            self.ended = true;
+            if count == records {
+                return Ok(());
             }
-            self.is_export &= fields.has("encoding") || fields.has("siblings");
-            self.is_export &= records > 0 || !fields.is_early_salvage();
+            let cause = format!("the end record counts {count} records, the input has {records}");
+            return self.out.incomplete(position, &cause);
+        }
+        let parsed = fields.and_then(|mut fields| {
+            end_count?;
+            if records == 0 {
+                self.saved = fields.identify()?;
+                self.out.is_saved = self.saved.is_some();
+            }
+            self.resembles_export &= fields.has("encoding") || fields.has("siblings");
             let report = &mut self.out.report;
             if report.format.is_none() && fields.resembles_consul() {
                 report.note(position, "field \"flags\" is not a number, so the file is read as plain JSON; if it is from consul, correct that field");

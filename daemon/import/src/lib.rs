@@ -83,7 +83,7 @@ pub struct Options {
     pub key_field: Option<String>,
     /// Keep the later value when two spellings normalize to one key, or two documents have one key, instead of failing.
     pub allow_collisions: bool,
-    /// Accept empty input and a partial etcd export, and only report them in [`Report::incomplete`].
+    /// Accept empty input and an export or salvage file that lacks records, and only report them in [`Report::incomplete`].
     pub allow_incomplete: bool,
     /// Read JSON or YAML as nested configuration, with one key per leaf.
     pub flatten: bool,
@@ -104,6 +104,8 @@ pub struct Entry {
     pub values: Vec<Value>,
     /// Whether an earlier entry had the same key.
     pub repeated: bool,
+    /// Whether the input's first record shows it to be an export or a salvage file of kvdb.
+    pub is_saved: bool,
 }
 
 /// One value of an [`Entry`].

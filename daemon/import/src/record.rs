@@ -18,10 +18,21 @@ use crate::{Format, Value};
 const MAX_FIELDS: usize = 256;
 const EXPECTED: &str = r#"expected records such as {"key": "/a", "value": "x"}"#;
 const UNIX_MS: &str = "a time in Unix milliseconds";
-/// The only expiry field in the salvage files of release 0.7.0 and earlier.
+/// The field by which an export's first record identifies it.
+const EXPORT_MARK: &str = "kvdb_export";
+/// Identifies a salvage file. In those of release 0.7.0 and earlier, it is the only expiry field.
 const SALVAGE_EXPIRY: &str = "expires_unix_ms";
 
 type Notes<'a> = &'a mut dyn FnMut(&str);
+
+/// A file that kvdb has written, and that its first record identifies.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Saved {
+    Export,
+    Salvage,
+    /// From release 0.7.0 or earlier, which wrote no end record.
+    EarlySalvage,
+}
 
 /// The fields of an object that have not been used yet. Names match in any letter case.
 pub(crate) struct Fields<'a>(Vec<JsonField<'a>>);
@@ -200,24 +211,21 @@ impl<'a> Fields<'a> {
     }
 
     fn native(&mut self, key: String, note: Notes<'_>) -> Result<Record, String> {
-        // `ls --json` prints a value together with the number of its siblings.
-        if self.has("value") || !self.has("siblings") {
-            return Ok(Record {
-                key,
-                values: vec![self.value(note)?],
-            });
-        }
-        let siblings: Vec<&RawValue> = self
-            .optional("siblings", "an array of values")?
-            .unwrap_or_default();
-        if siblings.is_empty() {
-            note("key without values skipped");
-        }
-        let mut values: Vec<Value> = Vec::new();
-        for (json, number) in siblings.iter().zip(1..) {
-            let value = Self::sibling(json.get(), note);
-            values.extend(value.map_err(|cause| format!("sibling {number}: {cause}"))?);
-        }
+        let mut values = if !self.has("value") && self.has("siblings") {
+            self.siblings(note)?
+        } else if self.first_stored_sibling().is_some() {
+            // The line of a conflict has its winner twice. A program may have changed one of the two.
+            let winner = self.value(note)?;
+            let mut values = self.siblings(note)?;
+            if let Some(at) = values.iter().position(|value| *value == winner) {
+                values.remove(at);
+            }
+            values.insert(0, winner);
+            values
+        } else {
+            // `ls --json` prints a value together with the number of its siblings.
+            vec![self.value(note)?]
+        };
         let count = values.len();
         if count > MAX_WRITER_SIBLINGS {
             // Many writers may have stored the same value, but an import is one writer.
@@ -232,21 +240,49 @@ impl<'a> Fields<'a> {
         Ok(Record { key, values })
     }
 
-    /// Whether this is from a salvage file of release 0.7.0 or earlier, which has no end record.
-    pub(crate) fn is_early_salvage(&self) -> bool {
-        let is_early = || {
-            let siblings: Vec<&RawValue> = serde_json::from_str(self.peek("siblings")?).ok()?;
-            let first = Self::parse(siblings.first()?.get()).ok()?;
-            Some(first.has(SALVAGE_EXPIRY) && !first.has("expires_ms"))
-        };
-        is_early().unwrap_or(false)
+    fn siblings(&mut self, note: Notes<'_>) -> Result<Vec<Value>, String> {
+        let siblings: Vec<&RawValue> = self
+            .optional("siblings", "an array of values")?
+            .unwrap_or_default();
+        if siblings.is_empty() {
+            note("key without values skipped");
+        }
+        let mut values = Vec::new();
+        for (json, number) in siblings.iter().zip(1..) {
+            let value = Self::sibling(json.get(), note);
+            values.extend(value.map_err(|cause| format!("sibling {number}: {cause}"))?);
+        }
+        Ok(values)
+    }
+
+    /// Whether this is a sibling as kvdb writes it.
+    fn is_stored(&self) -> bool {
+        self.has("dot") && self.has("stamp")
+    }
+
+    fn first_stored_sibling(&self) -> Option<Self> {
+        let siblings: Vec<&RawValue> = serde_json::from_str(self.peek("siblings")?).ok()?;
+        let first = Self::parse(siblings.first()?.get()).ok()?;
+        first.is_stored().then_some(first)
+    }
+
+    /// Identifies the file of which this is the first record, and takes an export's mark.
+    pub(crate) fn identify(&mut self) -> Result<Option<Saved>, String> {
+        if self.optional(EXPORT_MARK, "true")? == Some(true) {
+            return Ok(Some(Saved::Export));
+        }
+        let sibling = self.first_stored_sibling();
+        Ok(match sibling.filter(|it| it.has(SALVAGE_EXPIRY)) {
+            Some(sibling) if sibling.has("expires_ms") => Some(Saved::Salvage),
+            Some(_) => Some(Saved::EarlySalvage),
+            None => None,
+        })
     }
 
     /// `None` for a value that a repair could not read.
     fn sibling(json: &'a str, note: Notes<'_>) -> Result<Option<Value>, String> {
         let mut fields = Self::parse(json)?;
-        let is_salvaged = fields.has("dot") && fields.has("stamp");
-        if is_salvaged && fields.peek("value") == Some("null") {
+        if fields.is_stored() && fields.peek("value") == Some("null") {
             note("value skipped, because it was unreadable when the file was written");
             return Ok(None);
         }

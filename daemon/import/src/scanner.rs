@@ -9,6 +9,9 @@ use serde_json::value::RawValue;
 use crate::text::{LineCounter, NOT_UTF8};
 use crate::{ImportError, MAX_RECORD_BYTES, Position};
 
+/// The cause of the error for a value within which the input ends.
+pub(crate) const TRUNCATED: &str = "invalid record: the JSON is truncated";
+
 pub(crate) struct Scanner<'a> {
     input: BufReader<&'a mut dyn Read>,
     lines: LineCounter,
@@ -135,7 +138,7 @@ impl<'a> Scanner<'a> {
             _ if self.value.len() > MAX_RECORD_BYTES => {
                 format!("the record exceeds the limit of {MAX_RECORD_BYTES} bytes")
             }
-            _ => "invalid record: the JSON is truncated".to_owned(),
+            _ => TRUNCATED.to_owned(),
         };
         Err(position.error(cause))
     }

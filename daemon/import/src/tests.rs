@@ -260,19 +260,85 @@ fn directory_import_reads_files_and_reports_the_rest() {
     );
 }
 
-#[test]
-fn truncated_json_is_never_taken_for_complete() {
+fn sample(name: &str) -> String {
     let corpus =
         Path::new(&std::env::var("CARGO_MANIFEST_DIR").unwrap()).join("../../fuzz/corpus/import");
+    std::fs::read_to_string(corpus.join(name)).unwrap()
+}
+
+#[test]
+fn truncated_json_is_never_taken_for_complete() {
     for name in ["consul", "etcd", "export"] {
-        let input = std::fs::read(corpus.join(name)).unwrap();
-        let input = input.trim_ascii_end();
+        let input = sample(name);
+        let input = input.trim_end().as_bytes();
         for length in 0..=input.len() {
             let text = import(&input[..length]).concat();
             let flagged = text.contains("error: ") || text.contains("incomplete");
             assert_eq!(flagged, length < input.len(), "{name} at {length}: {text}");
         }
     }
+}
+
+#[test]
+fn export_or_salvage_file_that_is_cut_at_any_byte_is_an_error_unless_allowed() {
+    for name in ["marked-export", "salvage"] {
+        let input = sample(name);
+        let first_line = input.find('\n').unwrap();
+        let input = input.trim_end().as_bytes();
+        for length in 0..=input.len() {
+            let text = import(&input[..length]).concat();
+            assert_eq!(
+                text.contains("error: "),
+                length < input.len(),
+                "{name} at {length}: {text}"
+            );
+        }
+        for length in first_line..input.len() {
+            let allowed = import_with(&input[..length], |options| options.allow_incomplete = true);
+            let text = allowed.concat();
+            assert!(
+                text.starts_with("/a=") && text.contains("cut short") && !text.contains("error: "),
+                "{name} at {length}: {text}"
+            );
+        }
+    }
+}
+
+#[test]
+fn only_the_first_record_shows_that_the_input_was_saved() {
+    let marked = sample("marked-export");
+    for (input, expected) in [
+        (marked.clone(), true),
+        (format!("[{}]", marked.replace('\n', ",")), true),
+        (sample("salvage"), true),
+        (sample("export"), false),
+        (marked.replace(r#""kvdb_export":true,"#, ""), false),
+    ] {
+        let mut found = Vec::new();
+        read(&mut input.as_bytes(), &Options::default(), &mut |entry| {
+            found.push(entry.unwrap().is_saved);
+            ControlFlow::Continue(())
+        });
+        found.dedup();
+        assert_eq!(found, [expected], "{input}");
+    }
+}
+
+#[test]
+fn conflict_keeps_every_value_even_if_its_winner_was_edited() {
+    let export = sample("marked-export");
+    assert_eq!(import(&export), ["/a=é", "/b=won", "/b=lost"]);
+    assert_eq!(
+        import(export.replace(r#"],"value":"won""#, r#"],"value":"edited""#)),
+        ["/a=é", "/b=edited", "/b=won", "/b=lost"]
+    );
+    assert_eq!(
+        import(r#"[{"key":"ann","value":"x","siblings":["bob"]}]"#),
+        [
+            "/ann=x",
+            "line 1, record 1: field \"siblings\" not imported"
+        ]
+    );
 }
 
 fn import_file(name: &str, input: &str) -> Vec<String> {

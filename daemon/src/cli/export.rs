@@ -4,8 +4,8 @@ use std::io::{BufWriter, Write};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use kvdb_client::api::KeyRecord;
-use kvdb_client::{Key, ListOptions, ReadOptions};
+use kvdb_client::api::Sibling;
+use kvdb_client::{Key, ListOptions, ReadOptions, Record};
 use serde::Serialize;
 
 use super::failure::Failure;
@@ -20,10 +20,9 @@ use crate::encoding::Encoding;
 
 #[derive(Args)]
 pub(super) struct ExportArgs {
-    /// Only keys below this prefix
-    #[arg(default_value = "/")]
-    prefix: String,
-    /// Export all siblings with their dots, stamps and expiry; importing recreates them as siblings
+    /// Only keys below this prefix; exit code 1 if there are none [default: all keys]
+    prefix: Option<String>,
+    /// Give every line the field "siblings", with dots and stamps, in place of "value"
     #[arg(long)]
     siblings: bool,
     /// Read this backup directory instead of calling a server; repeat it if several members hold the partitions
@@ -38,19 +37,29 @@ pub(super) struct ExportArgs {
     source: SourceArgs,
 }
 
-#[derive(Serialize)]
-struct ValueLine {
-    encoding: Encoding,
+/// The line of one key.
+#[derive(Default, Serialize)]
+struct KeyLine {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    encoding: Option<Encoding>,
     #[serde(skip_serializing_if = "Option::is_none")]
     expires_ms: Option<u64>,
     key: String,
-    value: String,
+    /// Set in the first line. It has no line of its own, since programs expect a key in every line but the last.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    kvdb_export: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    siblings: Option<Siblings>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value: Option<String>,
 }
 
 #[derive(Serialize)]
-struct SiblingsLine<'a, T> {
-    key: &'a str,
-    siblings: &'a [T],
+#[serde(untagged)]
+enum Siblings {
+    Listed([Winner; 1]),
+    /// The winner is first.
+    Read(Vec<Sibling>),
 }
 
 /// A sibling taken from the listing, which has no authors.
@@ -72,7 +81,7 @@ enum Trailer {
 
 /// `kvdb export`
 pub(super) fn export(args: &ExportArgs) -> Result<(), Failure> {
-    let options = list::options(&args.prefix, None, &args.read)?;
+    let options = list::options(args.prefix.as_deref().unwrap_or("/"), None, &args.read)?;
     let source = if args.backup.is_empty() {
         Source::open(&args.source)?
     } else {
@@ -82,70 +91,68 @@ pub(super) fn export(args: &ExportArgs) -> Result<(), Failure> {
             &args.source.client.db,
         )?)
     };
-    let mut keys_with_siblings = 0;
     let mut output = BufWriter::new(std::io::stdout().lock());
     let mut progress = OutputProgress::new(|| Progress::items("exporting", "keys"));
-    let end = source.for_each(&options, |record, line| {
+    let mut is_first = true;
+    let end = source.for_each(&options, |record, listed| {
         progress.advance(1);
-        if args.siblings {
-            return write_siblings(&mut output, &source, &options.read, list::details(line)?);
-        }
-        keys_with_siblings += usize::from(record.siblings > Some(1));
-        let (Some(key), Some(encoding), Some(value)) = (record.key, record.encoding, record.value)
-        else {
-            return Err(Failure::retry(
-                "the listing contains a record without a key or value",
-            ));
+        let siblings = read_siblings(&source, &record, &options.read)?;
+        let mut line = if args.siblings {
+            siblings_line(listed, siblings)?
+        } else {
+            value_line(record, siblings)?
         };
-        let line = ValueLine {
-            encoding,
-            expires_ms: record.expires_ms,
-            key,
-            value,
-        };
+        line.kvdb_export = std::mem::take(&mut is_first);
         write_line(&mut output, &line)
     })?;
+    drop(progress);
     if end.count == 0 {
-        let prefix = &options.prefix;
-        let is_served = |database| is_key(database, prefix, &options.read);
-        let cause = if Path::new(prefix).extension().is_some()
-            && !is_stored_key(&source, prefix)
-            && !source.database().is_some_and(is_served)
-        {
-            format!(
-                "no keys below {prefix}: the argument is a key prefix; to write a file, use `kvdb export --siblings > FILE`"
-            )
-        } else if is_stored_key(&source, prefix) {
-            format!(
-                "{prefix} is a key, but a prefix covers only the keys below it; export its parent, and keep that key's line"
-            )
-        } else if let Source::Directory(stored) = &source
-            && let Ok(names) = stored.other_names()
-            && names.len() > 1
-        {
-            format!(
-                "no keys below {prefix} in database {}; check the prefix, or choose another of [{}] with --db",
-                args.source.client.db,
-                names.join(", ")
-            )
-        } else {
-            empty_prefix(
-                source.database(),
-                &args.source.client,
-                prefix,
-                &options.read,
-                "kvdb get",
-            )
-        };
-        note(format!("nothing was exported; {cause}"));
+        let message = format!(
+            "nothing was exported; {}",
+            why_empty(args, &source, &options)
+        );
+        // Without an end record, an import of the output fails too.
+        if args.prefix.is_some() {
+            return Err(Failure::absent(message));
+        }
+        note(message);
     }
     write_line(&mut output, &Trailer::End { count: end.count })?;
-    output.flush().map_err(|error| Failure::output(&error))?;
-    drop(progress);
-    if keys_with_siblings > 0 {
-        warn_of_conflicts(&source, options, keys_with_siblings);
+    output.flush().map_err(|error| Failure::output(&error))
+}
+
+fn why_empty(args: &ExportArgs, source: &Source, options: &ListOptions) -> String {
+    let prefix = &options.prefix;
+    let is_served = |database| is_key(database, prefix, &options.read);
+    if Path::new(prefix).extension().is_some()
+        && !is_stored_key(source, prefix)
+        && !source.database().is_some_and(is_served)
+    {
+        format!(
+            "no keys below {prefix}: the argument is a key prefix; to write a file, use `kvdb export > FILE`"
+        )
+    } else if is_stored_key(source, prefix) {
+        format!(
+            "{prefix} is a key, but a prefix covers only the keys below it; export its parent, and keep that key's line"
+        )
+    } else if let Source::Directory(stored) = source
+        && let Ok(names) = stored.other_names()
+        && names.len() > 1
+    {
+        format!(
+            "no keys below {prefix} in database {}; check the prefix, or choose another of [{}] with --db",
+            args.source.client.db,
+            names.join(", ")
+        )
+    } else {
+        empty_prefix(
+            source.database(),
+            &args.source.client,
+            prefix,
+            &options.read,
+            "kvdb get",
+        )
     }
-    Ok(())
 }
 
 /// Whether a backup or a data directory has a key with this path.
@@ -156,46 +163,74 @@ fn is_stored_key(source: &Source, path: &str) -> bool {
     stored.siblings(&key).is_ok_and(|found| !found.is_empty())
 }
 
-/// A listing does not show whether a key's siblings differ, so this takes a second one.
-fn warn_of_conflicts(source: &Source, mut options: ListOptions, keys_with_siblings: usize) {
-    options.conflicts = true;
-    options.keys_only = true;
-    let count = match source.for_each(&options, |_, _| Ok(())) {
-        Ok(end) if end.count == 0 => return,
-        Ok(end) => end.count.to_string(),
-        Err(_) => format!("up to {keys_with_siblings}"),
+/// All values of a key that was listed with several. Empty if the listed value is to be exported: it is the only one, or the key
+/// was deleted since the listing began.
+fn read_siblings(
+    source: &Source,
+    record: &Record,
+    read: &ReadOptions,
+) -> Result<Vec<Sibling>, Failure> {
+    let (Some(key), Some(2..)) = (&record.key, record.siblings) else {
+        return Ok(Vec::new());
     };
-    note(format!(
-        "warning: this export omits the losing values of {count} key(s) in conflict; add --siblings to keep them"
-    ));
+    let key = Key::parse(key).map_err(Failure::retry)?;
+    match source {
+        Source::Server(database) => Ok(database.siblings(&key, read)?.siblings.clone()),
+        Source::Directory(stored) => stored.siblings(&key),
+    }
 }
 
-fn write_siblings(
-    output: &mut impl Write,
-    source: &Source,
-    read: &ReadOptions,
-    record: KeyRecord,
-) -> Result<(), Failure> {
-    let key = &record.key;
-    if record.siblings != 1 {
-        let parsed = Key::parse(key).map_err(Failure::retry)?;
-        let siblings = &match source {
-            Source::Server(database) => database.siblings(&parsed, read)?.siblings.clone(),
-            Source::Directory(stored) => stored.siblings(&parsed)?,
+/// A line with the winner, and with all siblings if they differ.
+fn value_line(record: Record, siblings: Vec<Sibling>) -> Result<KeyLine, Failure> {
+    let (Some(key), Some(encoding), Some(value)) = (record.key, record.encoding, record.value)
+    else {
+        return Err(Failure::retry(
+            "the listing contains a record without a key or value",
+        ));
+    };
+    let mut line = KeyLine {
+        encoding: Some(encoding),
+        expires_ms: record.expires_ms,
+        key,
+        value: Some(value),
+        ..KeyLine::default()
+    };
+    // The siblings were read after the listing, so their winner may be a newer one.
+    if let Some(winner) = siblings.first() {
+        line.encoding = Some(winner.encoding);
+        line.expires_ms = winner.expires_ms;
+        line.value = Some(winner.value.clone());
+        let differs = |sibling: &Sibling| {
+            sibling.value != winner.value
+                || sibling.encoding != winner.encoding
+                || sibling.expires_ms != winner.expires_ms
         };
-        // A key that was deleted since the listing began keeps its listed value.
-        if !siblings.is_empty() {
-            return write_line(output, &SiblingsLine { key, siblings });
+        if siblings.iter().any(differs) {
+            line.siblings = Some(Siblings::Read(siblings));
         }
     }
-    let siblings = &[Winner {
-        dot: record.dot,
-        encoding: record.encoding,
-        expires_ms: record.expires_ms,
-        stamp: record.stamp,
-        value: record.value,
-    }];
-    write_line(output, &SiblingsLine { key, siblings })
+    Ok(line)
+}
+
+/// A line of `--siblings`.
+fn siblings_line(listed: &[u8], siblings: Vec<Sibling>) -> Result<KeyLine, Failure> {
+    let record = list::details(listed)?;
+    let siblings = if siblings.is_empty() {
+        Siblings::Listed([Winner {
+            dot: record.dot,
+            encoding: record.encoding,
+            expires_ms: record.expires_ms,
+            stamp: record.stamp,
+            value: record.value,
+        }])
+    } else {
+        Siblings::Read(siblings)
+    };
+    Ok(KeyLine {
+        key: record.key,
+        siblings: Some(siblings),
+        ..KeyLine::default()
+    })
 }
 
 fn write_line(output: &mut impl Write, line: &impl Serialize) -> Result<(), Failure> {

@@ -249,27 +249,29 @@ are missing, run `kvdb fleet recover`.
 Examples:
   kvdb backup /backups
   kvdb backup verify /backups
-  kvdb export --siblings /rack --backup /backups   # to import deleted keys again
+  kvdb export /rack --backup /backups   # to import deleted keys again
   kvdb restore /backups restored --keep-identity   # only if the original node is gone
   kvdb up --data-dir restored                      # or `kvdb peer`, for a standalone peer";
 
 pub(super) const IMPORT: &str = r#"JSON records look like {"key": "/a", "value": "x"}. A table needs the columns key and value.
-An import overwrites existing keys, reports what it skips, and is safe to repeat.
+An import reports what it skips, and is safe to repeat. It overwrites existing keys, except from an
+export or a salvage file: it then skips the keys that have another value now, and exits with 1.
 
 Examples:
   kvdb import settings.csv --dry-run
   kvdb import .env --prefix /app
   kvdb import config.yaml --flatten
   kvdb import ./config --prefix /config
+  kvdb import rack.ndjson --overwrite
   consul kv export | kvdb import
   etcdctl get '' --prefix -w json | kvdb import"#;
 
 pub(super) const EXPORT: &str = r#"Each line is {"key": "/a", "encoding": "utf8" or "base64", "value": "..."}.
 A value with a TTL also has "expires_ms". An export ends with {"end": {"count": n}}.
-Only --siblings keeps the losing values of conflicts; each line is then {"key": "/a", "siblings": [...]}.
+A key in conflict also has "siblings", with all its values. The first line also has "kvdb_export".
 
 Examples:
-  kvdb export --siblings /rack > rack.ndjson
+  kvdb export /rack > rack.ndjson
   kvdb import rack.ndjson --db inventory"#;
 
 pub(super) const TEST_CLUSTER: &str = "\

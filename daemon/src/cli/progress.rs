@@ -26,6 +26,14 @@ impl Progress {
         Self::new(action, "{human_pos}", "/{human_len}", &format!(" {unit}"))
     }
 
+    /// Draws nothing.
+    pub(super) fn hidden() -> Self {
+        Self {
+            bar: ProgressBar::hidden(),
+            bounded: ProgressStyle::default_bar(),
+        }
+    }
+
     /// A spinner with a line of text, for [`Self::set_status`].
     pub(super) fn status(text: &str) -> Self {
         let progress = Self::new("", "", "", "");

@@ -515,6 +515,47 @@ fn repeated_key_in_an_import_replaces_earlier_siblings() {
     assert_eq!(node.kvdb(&["get", "/a"], b"").stdout, b"3");
 }
 
+/// Imports an export of `/a` into a node whose response to the import's comparison is this one.
+fn import_after_comparison(node: &TestNode, status: StatusCode, comparison: String) -> Output {
+    let ops = Arc::new(Mutex::new(String::new()));
+    let received = Arc::clone(&ops);
+    let url = serve(
+        Router::new().fallback(move |uri: Uri, body: String| async move {
+            if uri.path().ends_with("/batch") {
+                received.lock().unwrap().push_str(&body);
+                return (StatusCode::OK, "{}".to_owned());
+            }
+            (status, comparison)
+        }),
+    );
+    let export = br#"{"key":"/a","kvdb_export":true,"value":"old"} {"end":{"count":1}}"#;
+    let output = kvdb(&url, &["import"], export);
+    let ops = ops.lock().unwrap();
+    if !ops.is_empty() {
+        assert!(node.kvdb(&["batch"], ops.as_bytes()).status.success());
+    }
+    output
+}
+
+#[test]
+fn import_of_an_export_replaces_no_value_that_it_has_not_compared() {
+    let node = TestNode::start();
+    stdout(&node, "put /a new");
+    let forbidden = json!({
+        "type": "urn:kvdb:problem:forbidden", "title": "any", "status": 403, "code": "forbidden", "detail": "the token may not read",
+        "outcome": "not_written", "retry": false,
+    });
+    let refused = import_after_comparison(&node, StatusCode::FORBIDDEN, forbidden.to_string());
+    let (code, line) = failed(&refused);
+    assert!(code == 2 && line.contains("pass --overwrite"), "{line}");
+    assert_eq!(stdout(&node, "get /a"), "new");
+    // As if the put had come after the comparison.
+    let absent = json!({"results": [{"absent": {}}]});
+    let raced = import_after_comparison(&node, StatusCode::OK, absent.to_string());
+    assert!(raced.status.success(), "{raced:?}");
+    assert_eq!(stdout(&node, "conflicts"), "/a\n");
+}
+
 #[test]
 fn import_fits_a_proxy_limit_of_one_mebibyte_unless_a_value_does_not() {
     let url = serve(Router::new().fallback(|body: String| async move {

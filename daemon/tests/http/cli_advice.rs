@@ -80,11 +80,16 @@ fn status_advises_forgetting_a_member_only_while_that_can_succeed() {
 #[test]
 fn commands_say_what_their_path_did_not_cover() {
     let node = TestNode::start();
-    for (line, note) in [
-        ("export dump.ndjson", "`kvdb export --siblings > FILE`"),
+    node.db("PUT", "keys/users/42/card", b"1");
+    for (line, advice) in [
+        ("export dump.ndjson", "`kvdb export > FILE`"),
         ("export /users/*", "no wildcards"),
         ("export /use", "whole path segments"),
         ("export /users/42/card", "/users/42/card is a key"),
+    ] {
+        refuses(&node, line, 1, advice);
+    }
+    for (line, note) in [
         ("rm -r /users/42", "/users/42 is a key"),
         ("purge -r /users/42", "/users/42 is a key"),
         ("purge /users/42", "the keys below /users/42 remain"),
@@ -296,9 +301,10 @@ fn wait_says_why_it_has_nothing_to_wait_for() {
 #[test]
 fn empty_prefix_is_explained_by_what_the_database_has() {
     let node = TestNode::start();
-    assert!(notes(&node, "export /config").contains("the database is empty"));
+    assert!(notes(&node, "export").contains("the database is empty"));
+    refuses(&node, "export /config", 1, "the database is empty");
     stdout(&node, "put /config/app.json 1");
-    assert!(notes(&node, "export /config/app.json").contains("is a key"));
+    refuses(&node, "export /config/app.json", 1, "is a key");
     assert!(notes(&node, "lint /conf").contains("nothing was checked"));
 }
 

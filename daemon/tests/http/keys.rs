@@ -143,12 +143,9 @@ fn export_round_trips_and_truncation_is_detected(mode: Mode) {
     );
     let cut = &export[..export.len() / 2];
     let (code, line) = failed(&other.kvdb(&["import"], cut));
-    assert!(code == 2 && line.contains("invalid record"), "{line}");
-    let whole_lines = other.kvdb(&["import"], &lines[..2].concat());
-    assert!(
-        whole_lines.status.success()
-            && String::from_utf8_lossy(&whole_lines.stderr).contains("no end record")
-    );
+    assert!(code == 2 && line.contains("cut short"), "{line}");
+    let (code, line) = failed(&other.kvdb(&["import"], &lines[..2].concat()));
+    assert!(code == 2 && line.contains("no end record"), "{line}");
 }
 
 in_both_modes!(export_keeps_expiry_and_siblings);
@@ -184,7 +181,7 @@ fn export_keeps_expiry_and_siblings(mode: Mode) {
     assert!(later["siblings"][0]["expires_ms"].is_u64(), "{later}");
     let fresh = TestNode::start();
     for _ in 0..2 {
-        // A repeated import replaces the first.
+        // A repeated import adds no siblings.
         assert!(fresh.kvdb(&["import"], &siblings).status.success());
         let there = fresh.db("GET", "siblings?key=/both", b"").json();
         let there: Vec<_> = there["siblings"]

@@ -172,10 +172,14 @@ fn listed_prefix_matches_whole_segments(mode: Mode) {
         );
         let (records, _) = node.list(&format!("prefix={prefix}"));
         assert_eq!(names(&records), expected.lines().collect::<Vec<_>>());
-        let exported = node.kvdb(&["export", prefix], b"").stdout;
+        let exported = node.kvdb(&["export", prefix], b"");
+        let lines = String::from_utf8(exported.stdout).unwrap().lines().count();
         assert_eq!(
-            String::from_utf8(exported).unwrap().lines().count(),
-            expected.lines().count() + 1
+            (exported.status.code(), lines),
+            match expected.lines().count() {
+                0 => (Some(1), 0),
+                keys => (Some(0), keys + 1),
+            }
         );
     }
     let folded = node.kvdb(&["ls", "--delimiter"], b"").stdout;

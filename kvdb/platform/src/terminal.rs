@@ -1,6 +1,7 @@
 //! The standard streams, and the shell in which the user types commands.
 
 use std::fmt::Write as _;
+use std::fs::File;
 use std::io::{self, IsTerminal as _};
 
 use crate::system::terminal as system;
@@ -11,6 +12,11 @@ pub const END_OF_INPUT: &str = if cfg!(windows) {
 } else {
     "Ctrl-D"
 };
+
+/// The regular file from which standard input is redirected. It shares its position with standard input.
+pub fn input_file() -> Option<File> {
+    system::input_file()
+}
 
 /// Whether standard output is redirected to a regular file.
 pub fn is_output_a_file() -> bool {

@@ -56,9 +56,9 @@ impl SalvagedWrites {
         let path = quote(&self.path.to_string_lossy(), true);
         let name = quote(name, true);
         format!(
-            "a repair or a rollback has saved the previous values of {database}, which may still have them or newer ones, so compare \
-             first; to write them again over their keys' current values, \
-             run `kvdb import {path} --db {database}` on a node that may write; then, or to do without them, run `kvdb salvage --dismiss {name}` here"
+            "a repair or a rollback has saved the previous values of {database}, which may still have them or newer ones; to write \
+             them again, run `kvdb import {path} --db {database}` on a node that may write, which skips and names the keys that have \
+             another value now; then, or to do without them, run `kvdb salvage --dismiss {name}` here"
         )
     }
 }

@@ -35,10 +35,15 @@ def export(node: Node, database: str) -> str:
     return node.cli("export", "--siblings", "--db", database)
 
 
+def unmarked(text: str) -> str:
+    """An export as release 0.8.0 and earlier wrote it."""
+    return text.replace('"kvdb_export":true,', "", 1)
+
+
 def assert_exports(node: Node, expected: Sequence[Path]) -> None:
     assert expected
     for file in expected:
-        assert export(node, file.stem) == file.read_text(), file
+        assert unmarked(export(node, file.stem)) == unmarked(file.read_text()), file
 
 
 def start_alone(node: Node) -> None:

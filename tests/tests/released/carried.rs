@@ -4,7 +4,7 @@ use harness::{Node, program};
 use serde_json::Value;
 
 use super::files::assert_versions;
-use super::{Release, V0_8, cli, reserve_group_ports, since, stop_and_verify};
+use super::{Release, V0_8, cli, reserve_group_ports, since, stop_and_verify, unmarked};
 use crate::sharing;
 
 /// The fixtures that have `carried` and `expected`, each with one of its databases.
@@ -36,6 +36,7 @@ fn import(release: Release, node: &Node, command: &[&str], file: &str, database:
 
 /// An export's lines without what an import assigns anew.
 fn values(export: &str) -> Vec<Value> {
+    let export = unmarked(export);
     let parse = |line| serde_json::from_str::<Value>(line).unwrap();
     let mut lines: Vec<_> = export.lines().map(parse).collect();
     let keys = lines

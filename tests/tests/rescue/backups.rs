@@ -35,10 +35,7 @@ fn deleted_keys_return_from_an_older_backup_that_stays_unchanged() {
     run(&node, "rm -r /n");
     run(&node, &format!("backup {dir}"));
     let before = contents(&backup);
-    let export = format!("export --siblings /n --backup {dir}");
-    assert!(run(&node, &export).notes.contains("nothing was exported"));
-    let single = run(&node, &format!("export /other --backup {dir}"));
-    assert!(single.notes.contains("/other is a key"), "{single:?}");
+    let export = format!("export /n --backup {dir}");
     let older = run(&node, &format!("{export} --number 1"));
     assert_eq!(
         feed(&node, "import", &older.out).notes,
@@ -48,6 +45,8 @@ fn deleted_keys_return_from_an_older_backup_that_stays_unchanged() {
     assert!(run(&node, "get /n/large").out == large);
     assert!(contents(&backup) == before);
     for (line, advice) in [
+        (export.clone(), "nothing was exported"),
+        (format!("export /other --backup {dir}"), "/other is a key"),
         (format!("{export} --number 3"), "available backups: [1, 2]"),
         (format!("{export} --db other"), "one of [default]"),
         (format!("{export}/objects"), "holds no backups"),

@@ -2,27 +2,52 @@
 
 use std::fmt::Write as _;
 
+use serde_json::{Value, json};
+
 use super::{CONFLICT, attempt, feed, run, started, values};
 
 const EQUAL: &str = r#"{"key":"/equal/k","siblings":[{"value":"same"},{"value":"same"}]}"#;
 
 #[test]
-fn plain_export_warns_of_losing_values_and_siblings_keeps_them() {
+fn export_has_every_value_of_a_conflict_beside_its_key_and_value() {
     let mut node = started();
     feed(&node, "import", &[CONFLICT, EQUAL].concat());
-    let from_server = run(&node, "export --siblings").out;
-    let assert_warnings = |node: &harness::Node, export: &str| {
-        assert!(run(node, export).notes.contains("losing values of 1 key"));
-        assert_eq!(run(node, &format!("{export} /equal")).notes, "");
-        let whole = run(node, &format!("{export} --siblings"));
-        assert_eq!((&whole.out, whole.notes.as_str()), (&from_server, ""));
-    };
-    assert_warnings(&node, "export");
-    node.stop();
-    assert_warnings(
-        &node,
-        &format!("export --data-dir {}", node.path("data").display()),
+    let plain = run(&node, "export");
+    assert_eq!(plain.notes, "");
+    let [equal, conflict, end] = records(&plain.out);
+    assert_eq!(
+        equal,
+        json!({"encoding": "utf8", "key": "/equal/k", "kvdb_export": true, "value": "same"})
     );
+    assert_eq!([&conflict["key"], &conflict["value"]], ["/n/c", "won"]);
+    assert_eq!(end, json!({"end": {"count": 2}}));
+    let detailed = run(&node, "export --siblings").out;
+    let [first, second, _] = records(&detailed);
+    assert_eq!(first["kvdb_export"], true);
+    assert_eq!(first["siblings"].as_array().unwrap().len(), 2);
+    assert_eq!(
+        second,
+        json!({"key": "/n/c", "siblings": conflict["siblings"]})
+    );
+
+    run(&node, "rm /n/c");
+    feed(&node, "import", &plain.out);
+    assert_eq!(values(&node, "/n/c"), ["won@null", "lost@4000000000000"]);
+
+    let exports = ["export", "export --siblings"];
+    let served = exports.map(|line| run(&node, line).out);
+    node.stop();
+    let offline = format!("--data-dir {}", node.path("data").display());
+    let stored = exports.map(|line| run(&node, &format!("{line} {offline}")).out);
+    assert_eq!(stored, served);
+    let empty = attempt(&node, &format!("export /none {offline}"), "");
+    assert_eq!((empty.code, empty.out.as_str()), (1, ""));
+}
+
+fn records(export: &str) -> [Value; 3] {
+    let lines = export.lines();
+    let records: Vec<Value> = lines.map(|it| serde_json::from_str(it).unwrap()).collect();
+    records.try_into().unwrap()
 }
 
 #[test]

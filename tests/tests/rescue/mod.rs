@@ -2,6 +2,7 @@
 
 mod backups;
 mod conflicts;
+mod imports;
 mod salvage;
 
 use harness::{Node, output, program};

@@ -66,11 +66,16 @@ fn file_of_an_earlier_release_imports_with_its_expiries() {
     );
     assert_eq!(values(&node, "/c"), ["won@4000000000000", "lost@null"]);
     let truncated = EARLY_FILE.replace(r#""stamp""#, r#""expires_ms":null,"stamp""#);
+    let refused = attempt(&node, "import", &truncated);
     assert!(
-        feed(&node, "import", &truncated)
-            .notes
-            .contains("may be incomplete")
+        refused.code == 2 && refused.notes.contains("cut short"),
+        "{refused:?}"
     );
+    run(&node, "put /c newer");
+    for file in [EARLY_FILE, &(truncated + r#"{"end":{"count":1}}"#)] {
+        assert_eq!(attempt(&node, "import", file).code, 1);
+        assert_eq!(values(&node, "/c"), ["newer@null"]);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

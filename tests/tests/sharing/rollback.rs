@@ -44,7 +44,10 @@ fn rollback_under_delay_and_constant_writes_saves_only_the_refused_value() {
     x.wait_condition("writes_salvaged");
     let listed = run(&x, "salvage");
     let file = listed.rsplit('\t').next().unwrap();
-    let imported = output(&mut a.cli(&["import", file, "--db", "notes"]), "");
+    let mut import = a.cli(&["import", file, "--db", "notes"]);
+    assert_eq!(output(&mut import, "").status.code(), Some(1));
+    assert_eq!(run(&a, "get /both"), "accepted");
+    let imported = output(import.arg("--overwrite"), "");
     assert_eq!(imported.stderr, b"kvdb: imported 1 keys\n", "{imported:?}");
     let restored: Value = serde_json::from_str(&run(&a, "get /both --json")).unwrap();
     assert_eq!(restored["value"], "refused");

@@ -1,5 +1,7 @@
 //! The `import` command: connects a reader from `kvdb-import` to the batch writer and reports the result.
 
+mod current;
+mod input;
 mod writer;
 
 use std::io::IsTerminal as _;
@@ -9,18 +11,18 @@ use std::path::PathBuf;
 use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use kvdb::Prefix;
+use kvdb_client::{Key, ReadOptions};
 use kvdb_import::{Charset, Entry, Format, ImportError, Options, Report, Sink};
-use kvdb_platform::terminal::END_OF_INPUT;
 use strum::VariantNames as _;
 
 use super::failure::Failure;
-use super::input::open_file;
 use super::output::note;
 use super::progress::Progress;
 use super::server_flags::ClientArgs;
 use super::write_flags::WriteArgs;
 use crate::limits::MAX_TTL_MS;
-use writer::Writer;
+use input::Input;
+use writer::{Existing, Outcomes, Writer};
 
 /// Errors after which a dry run stops.
 const MAX_DRY_RUN_ERRORS: usize = 100;
@@ -43,7 +45,10 @@ pub(super) struct ImportArgs {
     /// Keep the later value when keys such as `app` and `app/` normalize to the same key, or two documents have the same key
     #[arg(long)]
     allow_collisions: bool,
-    /// Accept empty input, or an etcd export that was cut off by a limit
+    /// For an export or a salvage file: replace the keys that have another value now, instead of skipping them
+    #[arg(long)]
+    overwrite: bool,
+    /// Accept empty input, or an export or a salvage file that lacks records
     #[arg(long)]
     allow_incomplete: bool,
     /// Read nested JSON or YAML, and store one key per leaf
@@ -78,43 +83,119 @@ pub(super) struct ImportArgs {
 
 /// `kvdb import`
 pub(super) fn import(args: &ImportArgs) -> Result<(), Failure> {
+    let mut input = open(args)?;
     if args.dry_run {
-        return dry_run(args);
+        return dry_run(args, &mut input);
     }
+    let database = args.client.database()?;
+    check_saved_file(args, &mut input)?;
+    let progress = input.progress("importing");
+    let on_skip = |key: &Key| progress.note(&format!("skipped {key}: it has another value now"));
+    let existing = if args.overwrite {
+        Existing::Replace
+    } else {
+        Existing::Keep {
+            read: read_options(&args.write),
+            on_skip: &on_skip,
+        }
+    };
     let log_progress = args.progress && !std::io::stderr().is_terminal();
-    let mut writer = Writer::new(
-        args.client.database()?,
-        args.write.options(None),
-        log_progress,
-    );
+    let mut writer = Writer::new(database, args.write.options(None), existing, log_progress);
     let mut result = Ok(());
-    let report = read(args, &mut |entry| {
+    let report = read(args, &mut input, &progress, &mut |entry| {
         result = entry
             .map_err(Failure::bad_input)
-            .and_then(|entry| writer.add(&entry));
+            .and_then(|entry| writer.add(entry));
         continue_if(result.is_ok())
     })?;
-    result.and_then(|()| writer.flush()).map_err(|failure| {
-        failure.and(&format!(
-            "; {} keys were imported before the error",
-            writer.imported()
-        ))
-    })?;
+    let result = result.and_then(|()| writer.flush());
+    let outcomes = writer.into_outcomes();
+    drop(progress);
+    result.map_err(|failure| failure.and(&written_before_error(&outcomes)))?;
     show(&report, args);
-    note(format!("imported {} keys", writer.imported()));
-    Ok(())
+    conclude(&outcomes)
 }
 
-fn dry_run(args: &ImportArgs) -> Result<(), Failure> {
+fn open(args: &ImportArgs) -> Result<Input, Failure> {
+    let input = Input::open(&args.file)?;
+    let has_format_options = args.format.is_some()
+        || args.flatten
+        || args.keep_quotes
+        || args.charset.is_some()
+        || args.key_column.is_some()
+        || args.value_column.is_some();
+    if has_format_options && matches!(input, Input::Directory(_)) {
+        return Err(Failure::bad_input(
+            "files in a directory are stored unparsed; omit the format options, or import one file",
+        ));
+    }
+    Ok(input)
+}
+
+/// Reads an export or a salvage file to its end before anything is written. A stream cannot be read twice.
+fn check_saved_file(args: &ImportArgs, input: &mut Input) -> Result<(), Failure> {
+    if !matches!(input, Input::File { .. }) {
+        return Ok(());
+    }
+    let progress = input.progress("checking");
+    let mut result = Ok(());
+    read(args, input, &progress, &mut |entry| match entry {
+        Ok(entry) => continue_if(entry.is_saved),
+        Err(error) => {
+            result = Err(Failure::bad_input(error).and("; nothing was imported"));
+            ControlFlow::Break(())
+        }
+    })?;
+    result
+}
+
+/// A write that does without a quorum must not need one for its read.
+fn read_options(write: &WriteArgs) -> ReadOptions {
+    let fleet = &write.fleet;
+    ReadOptions {
+        stale: fleet.local || fleet.attempt || fleet.prefer.is_some(),
+        deadline: fleet.deadline,
+        ..ReadOptions::default()
+    }
+}
+
+fn written_before_error(outcomes: &Outcomes) -> String {
+    let count = format!(
+        "; {} keys were imported before the error",
+        outcomes.imported
+    );
+    match &outcomes.last_imported {
+        Some(key) => format!("{count}, and the last was {key}"),
+        None => count,
+    }
+}
+
+fn conclude(outcomes: &Outcomes) -> Result<(), Failure> {
+    let imported = format!("imported {} keys", outcomes.imported);
+    note(match outcomes.unchanged {
+        0 => imported,
+        unchanged => format!("{imported}; {unchanged} already had their values"),
+    });
+    match outcomes.skipped {
+        0 => Ok(()),
+        skipped => Err(Failure::absent(format!(
+            "skipped {skipped} key(s) that have another value now; replace those with --overwrite"
+        ))),
+    }
+}
+
+fn dry_run(args: &ImportArgs, input: &mut Input) -> Result<(), Failure> {
     let mut keys = 0;
     let mut errors = Vec::new();
-    let report = read(args, &mut |entry| {
+    let progress = input.progress("checking");
+    let report = read(args, input, &progress, &mut |entry| {
         match entry {
             Ok(_) => keys += 1_u64,
             Err(error) => errors.push(error),
         }
         continue_if(errors.len() < MAX_DRY_RUN_ERRORS)
     })?;
+    drop(progress);
     show(&report, args);
     for error in &errors {
         note(format!("error: {error}"));
@@ -139,7 +220,12 @@ fn continue_if(condition: bool) -> ControlFlow<()> {
 }
 
 /// Passes errors and unexpired entries to `sink`.
-fn read(args: &ImportArgs, sink: Sink<'_>) -> Result<Report, Failure> {
+fn read(
+    args: &ImportArgs,
+    input: &mut Input,
+    progress: &Progress,
+    sink: Sink<'_>,
+) -> Result<Report, Failure> {
     let mut options = Options::default();
     options.format = args.format;
     options.charset = args.charset;
@@ -161,54 +247,7 @@ fn read(args: &ImportArgs, sink: Sink<'_>) -> Result<Report, Failure> {
         Ok(entry) if entry.values.is_empty() => ControlFlow::Continue(()),
         entry => sink(entry),
     };
-    let action = if args.dry_run {
-        "checking"
-    } else {
-        "importing"
-    };
-    let path = &args.file;
-    let mut report = if path.as_os_str() == "-" {
-        let mut input = std::io::stdin().lock();
-        // A progress bar would overwrite what the user types.
-        if input.is_terminal() {
-            note(format!(
-                "reading records from the terminal; press {END_OF_INPUT} to finish"
-            ));
-            kvdb_import::read(&mut input, &options, &mut sink)
-        } else {
-            kvdb_import::read(
-                &mut Progress::bytes(action).reader(input),
-                &options,
-                &mut sink,
-            )
-        }
-    } else if path.is_dir() {
-        if args.format.is_some()
-            || args.flatten
-            || args.keep_quotes
-            || args.charset.is_some()
-            || args.key_column.is_some()
-            || args.value_column.is_some()
-        {
-            return Err(Failure::bad_input(
-                "files in a directory are stored unparsed; omit the format options, or import one file",
-            ));
-        }
-        let progress = Progress::items(action, "files");
-        kvdb_import::read_directory(path, &options, &mut |entry| {
-            progress.advance();
-            sink(entry)
-        })
-    } else {
-        let file = open_file(path)?;
-        let progress = Progress::bytes(action);
-        if let Ok(metadata) = file.metadata()
-            && metadata.is_file()
-        {
-            progress.set(0, metadata.len());
-        }
-        kvdb_import::read(&mut progress.reader(file), &options, &mut sink)
-    };
+    let mut report = input.read(&options, progress, &mut sink)?;
     report.notes.extend(expired.notes);
     Ok(report)
 }

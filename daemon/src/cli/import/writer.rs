@@ -6,9 +6,10 @@ use std::time::{Duration, Instant};
 
 use crdt::Backoff;
 use kvdb_client::api::internal::{BatchOp, BatchRequest};
-use kvdb_client::{ClientError, Database, Key, WriteOptions, new_request};
+use kvdb_client::{ClientError, Database, Key, ReadOptions, WriteOptions, new_request};
 use kvdb_import::{Entry, Value};
 
+use super::current::{Current, compare};
 use crate::cli::failure::Failure;
 use crate::encoding::Encoding;
 use crate::limits::{IMPORT_ATTEMPTS, IMPORT_BATCH_BYTES, IMPORT_BATCH_OPS, IMPORT_PAUSE};
@@ -18,76 +19,138 @@ use crate::problem::{Code, Outcome};
 const OP_OVERHEAD_BYTES: usize = 110;
 const LOG_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(super) struct Writer {
+/// What happens to a key that has a value, if its entry is from an export or a salvage file. Other entries always replace it.
+pub(super) enum Existing<'a> {
+    Replace,
+    Keep {
+        read: ReadOptions,
+        /// Is called for each key that has another value.
+        on_skip: &'a dyn Fn(&Key),
+    },
+}
+
+/// The keys of all finished batches.
+#[derive(Default)]
+pub(super) struct Outcomes {
+    pub(super) imported: usize,
+    pub(super) unchanged: usize,
+    pub(super) skipped: usize,
+    pub(super) last_imported: Option<Key>,
+}
+
+/// An entry that awaits its batch.
+struct Pending {
+    entry: Entry,
+    /// One put for each value. The winner is last.
+    ops: Vec<BatchOp>,
+}
+
+pub(super) struct Writer<'a> {
     database: Database,
     options: WriteOptions,
-    /// The first batch replaces the values at its keys. Each later one adds a sibling to some of them.
-    batches: Vec<BatchRequest>,
+    existing: Existing<'a>,
+    pending: Vec<Pending>,
     bytes: usize,
-    imported: usize,
+    outcomes: Outcomes,
     /// Whether the server can split batches. Unset until it refuses an atomic one.
     splits: OnceCell<bool>,
     next_log: Option<Instant>,
 }
 
-impl Writer {
-    pub(super) fn new(database: Database, options: WriteOptions, log_progress: bool) -> Self {
+impl<'a> Writer<'a> {
+    pub(super) fn new(
+        database: Database,
+        options: WriteOptions,
+        existing: Existing<'a>,
+        log_progress: bool,
+    ) -> Self {
         Self {
             database,
             options,
-            batches: Vec::new(),
+            existing,
+            pending: Vec::new(),
             bytes: 0,
-            imported: 0,
+            outcomes: Outcomes::default(),
             splits: OnceCell::new(),
             next_log: log_progress.then(Instant::now),
         }
     }
 
-    pub(super) fn imported(&self) -> usize {
-        self.imported
+    pub(super) fn into_outcomes(self) -> Outcomes {
+        self.outcomes
     }
 
-    fn pending(&self) -> usize {
-        self.batches.first().map_or(0, |batch| batch.ops.len())
+    fn keeps_existing(&self, entry: &Entry) -> bool {
+        entry.is_saved && matches!(self.existing, Existing::Keep { .. })
     }
 
-    pub(super) fn add(&mut self, entry: &Entry) -> Result<(), Failure> {
-        // The winner is written last.
-        let ops: Vec<_> = entry
-            .values
-            .iter()
-            .rev()
-            .map(|value| put(&entry.key, value))
-            .collect();
-        let bytes: usize = ops.iter().map(|(_, bytes)| bytes).sum();
+    pub(super) fn add(&mut self, entry: Entry) -> Result<(), Failure> {
+        let puts = entry.values.iter().rev();
+        let (ops, sizes): (Vec<_>, Vec<_>) = puts.map(|value| put(&entry.key, value)).unzip();
+        let bytes: usize = sizes.iter().sum();
         // Pending siblings would otherwise be written after the entry that replaces them.
-        let out_of_order = entry.repeated && self.batches.len() > 1;
+        let out_of_order = entry.repeated && self.pending.iter().any(|it| it.ops.len() > 1);
         if out_of_order
-            || self.pending() >= IMPORT_BATCH_OPS
+            || self.pending.len() >= IMPORT_BATCH_OPS
             || self.bytes + bytes > IMPORT_BATCH_BYTES
         {
             self.flush()?;
         }
         self.bytes += bytes;
-        self.batches
-            .resize_with(self.batches.len().max(ops.len()), BatchRequest::default);
-        for (round, (batch, (op, _))) in self.batches.iter_mut().zip(ops).enumerate() {
-            let seen = (round > 0).then(Vec::new);
-            batch.ops.push(BatchOp { seen, ..op });
-        }
+        self.pending.push(Pending { entry, ops });
         Ok(())
     }
 
     pub(super) fn flush(&mut self) -> Result<(), Failure> {
-        self.batches.iter().try_for_each(|batch| self.send(batch))?;
-        self.imported += self.pending();
-        self.batches.clear();
+        let pending = std::mem::take(&mut self.pending);
         self.bytes = 0;
+        let pending = self.without_existing(pending)?;
+        let count = pending.len();
+        let last = pending.last().map(|it| it.entry.key.clone());
+        // The first batch has one value of each key. Each later one adds a sibling to some of them.
+        let mut batches = Vec::new();
+        for Pending { entry, ops } in pending {
+            batches.resize_with(batches.len().max(ops.len()), BatchRequest::default);
+            for (round, (batch, op)) in batches.iter_mut().zip(ops).enumerate() {
+                // A value that was written since the comparison stays, as a sibling.
+                let replaces_nothing = round > 0 || self.keeps_existing(&entry);
+                let seen = replaces_nothing.then(Vec::new);
+                batch.ops.push(BatchOp { seen, ..op });
+            }
+        }
+        batches.iter().try_for_each(|batch| self.send(batch))?;
+        self.outcomes.imported += count;
+        if last.is_some() {
+            self.outcomes.last_imported = last;
+        }
         if self.next_log.is_some_and(|due| due <= Instant::now()) {
             self.next_log = Some(Instant::now() + LOG_INTERVAL);
-            let _ = writeln!(std::io::stderr(), "imported {} keys", self.imported);
+            let imported = self.outcomes.imported;
+            let _ = writeln!(std::io::stderr(), "imported {imported} keys");
         }
         Ok(())
+    }
+
+    /// Removes and counts the entries whose keys keep their values.
+    fn without_existing(&mut self, pending: Vec<Pending>) -> Result<Vec<Pending>, Failure> {
+        let is_saved = pending.iter().any(|it| it.entry.is_saved);
+        let (true, Existing::Keep { read, on_skip }) = (is_saved, &self.existing) else {
+            return Ok(pending);
+        };
+        let entries: Vec<_> = pending.iter().map(|it| &it.entry).collect();
+        let found = compare(&self.database, &entries, read)?;
+        let mut absent = Vec::new();
+        for (item, current) in pending.into_iter().zip(found) {
+            match current {
+                Current::Absent => absent.push(item),
+                Current::Same => self.outcomes.unchanged += 1,
+                Current::Different => {
+                    self.outcomes.skipped += 1;
+                    on_skip(&item.entry.key);
+                }
+            }
+        }
+        Ok(absent)
     }
 
     /// A partitioned database refuses an atomic batch that spans entities, so that batch and all later ones are split. Splitting

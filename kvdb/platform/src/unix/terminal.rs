@@ -6,6 +6,11 @@ use std::os::fd::AsFd as _;
 
 use rustix::fs::{FileType, fstat};
 
+pub(crate) fn input_file() -> Option<File> {
+    let file = File::from(io::stdin().as_fd().try_clone_to_owned().ok()?);
+    file.metadata().ok()?.is_file().then_some(file)
+}
+
 pub(crate) fn is_output_a_file() -> bool {
     fstat(io::stdout()).is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode).is_file())
 }

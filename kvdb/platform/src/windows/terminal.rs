@@ -6,6 +6,11 @@ use std::os::windows::io::AsHandle as _;
 
 use super::win32;
 
+pub(crate) fn input_file() -> Option<File> {
+    let file = File::from(io::stdin().as_handle().try_clone_to_owned().ok()?);
+    win32::is_disk_file(file.as_handle()).then_some(file)
+}
+
 pub(crate) fn is_output_a_file() -> bool {
     win32::is_disk_file(io::stdout().as_handle())
 }
