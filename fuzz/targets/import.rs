@@ -7,9 +7,14 @@ use std::ops::ControlFlow;
 use kvdb_import::{Entry, Format, ImportError, Options};
 use libfuzzer_sys::fuzz_target;
 
-fn read(mut input: &[u8], format: Option<Format>) -> Vec<Result<Entry, ImportError>> {
+fn read(
+    mut input: &[u8],
+    format: Option<Format>,
+    key_field: Option<&str>,
+) -> Vec<Result<Entry, ImportError>> {
     let mut options = Options::default();
     options.format = format;
+    options.key_field = key_field.map(str::to_owned);
     let mut items = Vec::new();
     kvdb_import::read(&mut input, &options, &mut |item| {
         items.push(item);
@@ -19,9 +24,14 @@ fn read(mut input: &[u8], format: Option<Format>) -> Vec<Result<Entry, ImportErr
 }
 
 fuzz_target!(|data: &[u8]| {
-    for format in [None, Some(Format::Json), Some(Format::Csv)] {
+    for (format, key_field) in [
+        (None, None),
+        (Some(Format::Json), None),
+        (Some(Format::Csv), None),
+        (None, Some("_id")),
+    ] {
         let mut keys = BTreeSet::new();
-        for entry in read(data, format).into_iter().flatten() {
+        for entry in read(data, format, key_field).into_iter().flatten() {
             assert_eq!(entry.repeated, !keys.insert(entry.key));
         }
     }
@@ -29,7 +39,7 @@ fuzz_target!(|data: &[u8]| {
     let csv = format!("key,value\na,\"{}\"", text.replace('"', "\"\""));
     let json = serde_json::json!([{ "key": "a", "value": text }]).to_string();
     for input in [csv, json] {
-        match read(input.as_bytes(), None).as_slice() {
+        match read(input.as_bytes(), None, None).as_slice() {
             [Ok(entry)] => assert_eq!(entry.values[0].bytes, text.as_bytes()),
             other => panic!("{other:?}"),
         }

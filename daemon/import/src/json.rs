@@ -6,7 +6,7 @@ use crate::collector::{Collector, Stop};
 use crate::record::{Fields, Saved};
 use crate::report::quote;
 use crate::scanner::{Scanner, TRUNCATED};
-use crate::{Format, ImportError, Position, documents};
+use crate::{Format, ImportError, Position, couchdb, documents};
 
 pub(crate) fn read(
     input: &mut dyn Read,
@@ -23,6 +23,9 @@ pub(crate) fn read(
     let responses = matches!(format, None | Some(Format::Etcd)) && is_etcd(&names);
     out.report.format = format.or(responses.then_some(Format::Etcd));
     let mut scanner = Scanner::new(input);
+    if couchdb::is_response(&names, out.options.key_field.as_deref()) {
+        return couchdb::read(&mut scanner, out);
+    }
     let mut reader = Reader {
         out,
         records: 0,
@@ -165,7 +168,13 @@ impl Reader<'_, '_> {
         let records = self.records;
         self.records += 1;
         if let Some(field) = &self.out.options.key_field {
-            return self.out.push(position, documents::decode(json, field));
+            let path = match position {
+                Position::Element { .. } => ".[]",
+                _ => "",
+            };
+            return self
+                .out
+                .push(position, documents::decode(json, field, path));
         }
         let fields = Fields::parse(json);
         self.resembles_export &= fields.is_ok();

@@ -1,10 +1,11 @@
-//! Streaming readers for `kvdb import`: JSON, Consul and etcd exports, tables, configuration files and directory trees.
+//! Streaming readers for `kvdb import`: JSON, Consul, `CouchDB` and etcd exports, tables, configuration files and directory trees.
 //!
 //! A reader passes each entry or error to a callback, and continues after an error that affects only one record.
 //! Memory use depends on the largest record, except that `.env`, `.properties` and YAML files are read whole. Messages never
 //! quote values.
 
 mod collector;
+mod couchdb;
 mod detect;
 mod directory;
 mod documents;

@@ -481,6 +481,53 @@ fn documents_are_stored_whole_under_their_key_field() {
 }
 
 #[test]
+fn couchdb_export_gives_the_documents_of_its_rows() {
+    let export = sample("couchdb");
+    let stored = [
+        r#"/tea={"_id":"tea","price":3.10}"#,
+        r#"/jam={"_id":"jam"}"#,
+    ];
+    assert_eq!(import_documents(&export), stored);
+    let page = export.replace(r#""total_rows":2"#, r#""total_rows":9"#);
+    assert_eq!(
+        import_documents(&page)[2],
+        "the input has only 2 of CouchDB's 9 rows"
+    );
+    assert!(import(&export)[0].contains("pass --key-field _id"));
+    for length in 0..export.trim_end().len() {
+        let last = import_documents(&export[..length]).pop().unwrap();
+        assert!(last.starts_with("error: "), "{length}: {last}");
+    }
+    let rows =
+        r#"{"offset":0,"rows":[{"value":{"deleted":true},"doc":null},{"id":"a","value":{}}]}"#;
+    let lines = import_documents(rows);
+    assert!(lines[0].contains("record 2") && lines[0].contains("include_docs=true"));
+    assert_eq!(lines[1], "line 1, record 1: deleted document skipped");
+    let document = r#"{"total_rows":0,"rows":[],"_id":"a"}"#;
+    assert_eq!(import_documents(document), [format!("/a={document}")]);
+}
+
+#[test]
+fn error_for_wrapped_documents_says_how_to_select_them() {
+    for (input, filter) in [
+        (
+            r#"{"docs":[{"_id":"a"}],"by":{"_id":"b"},"n":1}"#,
+            ".docs[]",
+        ),
+        (r#"{"hits":{"hits":[{"_id":"a"}]}}"#, ".hits.hits[]"),
+        (r#"{"results":[{"doc":{"_id":"a"}}]}"#, ".results[].doc"),
+        (r#"[{"doc":{"_id":"a"}}]"#, ".[].doc"),
+        (r#"{"x":{"_id":"a"},"y":{"_id":"b"}}"#, ".[]"),
+        (r#"{"my-docs":[{"_id":"a"}]}"#, r#"."my-docs"[]"#),
+    ] {
+        let lines = import_documents(input);
+        let advice = format!("`jq -c '{filter}'`");
+        assert!(lines.len() == 1 && lines[0].ends_with(&advice), "{lines:?}");
+    }
+    assert!(!import_documents(r#"{"it's":[{"_id":"a"}]}"#)[0].contains("jq"));
+}
+
+#[test]
 fn documents_are_merged_neither_by_advice_nor_by_flattening() {
     let advice = import(DOCUMENTS).concat();
     assert!(
