@@ -195,7 +195,7 @@ pub(super) fn restore(args: &RestoreArgs) -> Result<ExitCode, Failure> {
         );
     }
     note(
-        "peers that have later deletes repeat them here; to get deleted keys back, run `kvdb export --siblings PREFIX --db NAME --backup DIR` and import the result (see \"Undo a mistaken delete\" in docs/operations/backup.md)",
+        "peers that have later deletes repeat them here; to get deleted keys back, run `kvdb export PREFIX --db NAME --backup DIR` and import the result (see \"Undo a mistaken delete\" in docs/operations/backup.md)",
     );
     origin
         .and_then(|it| next_step(args, it, &restored))

@@ -122,7 +122,7 @@ fn keep(key: &Key, siblings: &[Sibling], kept: &Sibling) -> BatchOp {
 fn resolve_prefix(args: &ResolveArgs) -> Result<(), Failure> {
     if args.keep.as_deref() != Some("winner") {
         return Err(Failure::bad_input(
-            "-r needs `--keep winner`, which discards all losing values; save them first with `kvdb export --siblings`",
+            "-r needs `--keep winner`, which discards all losing values; save them first with `kvdb export`",
         ));
     }
     let prefix = parse_prefix(&args.key)?;

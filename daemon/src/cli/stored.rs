@@ -24,7 +24,7 @@ pub(super) fn open(dir: &Path) -> Result<RocksStore, Failure> {
     let path = dir.join("store");
     if dir.join("kvdb-backup").exists() {
         return Err(Failure::bad_input(format!(
-            "no store at {}, which is in a backup; read that with `kvdb export --siblings --backup DIR`",
+            "no store at {}, which is in a backup; read that with `kvdb export --backup DIR`",
             path.display()
         )));
     }

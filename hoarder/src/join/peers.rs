@@ -90,7 +90,7 @@ async fn refusal(
     Ok(Some(failed(format!(
         "{} belongs to a standalone node that {state}; start it with `kvdb peer` to keep it standalone, and use another \
          directory for the fleet. `kvdb up --leave-peers` (in Rust, `leave_peers`) gives its databases, private ones too, to a fleet \
-         that its peers cannot reach; the only way back is then `kvdb export --siblings`, and `kvdb import` at a peer",
+         that its peers cannot reach; the only way back is then `kvdb export`, and `kvdb import` at a peer",
         node.data_dir().display()
     ))))
 }

@@ -49,9 +49,7 @@ pub enum NotSent {
     )]
     Excluded(DatabaseName),
     /// The fleet has removed this replica.
-    #[error(
-        "this replica was removed from its fleet; recover its writes with `kvdb export --siblings`"
-    )]
+    #[error("this replica was removed from its fleet; recover its writes with `kvdb export`")]
     Removed,
     /// The excluded writes cannot be listed.
     #[error("cannot list the excluded writes: {0}")]

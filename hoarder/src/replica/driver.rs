@@ -317,7 +317,7 @@ impl Driver {
             .await
         {
             return Err(format!(
-                "cannot sync {name}: the local database has other partitioning; save it with `kvdb export --siblings --db {name} > FILE`, and join again with an empty data directory"
+                "cannot sync {name}: the local database has other partitioning; save it with `kvdb export --db {name} > FILE`, and join again with an empty data directory"
             ));
         }
         if let Some(copy) = self.unconverted.get(name) {

@@ -106,22 +106,22 @@ pub enum GroupError {
     },
     /// The node has other data under the name.
     #[error(
-        "this node has its own database {0}, which may be the last copy of its writes; add them to the group with `--merge`, or save it with `kvdb export --siblings --db {0} > FILE` and remove it with `kvdb unsubscribe {0} --force`"
+        "this node has its own database {0}, which may be the last copy of its writes; add them to the group with `--merge`, or save it with `kvdb export --db {0} > FILE` and remove it with `kvdb unsubscribe {0} --force`"
     )]
     HasData(DatabaseName),
     /// The node has its own data under the name, which the group would refuse.
     #[error(
-        "this node has its own database {0}, and may only read the group's; its own may be the last copy, so save it with `kvdb export --siblings --db {0} > FILE`, and then remove it with `kvdb unsubscribe {0} --force`"
+        "this node has its own database {0}, and may only read the group's; its own may be the last copy, so save it with `kvdb export --db {0} > FILE`, and then remove it with `kvdb unsubscribe {0} --force`"
     )]
     ReaderHasData(DatabaseName),
     /// The node has data under the name that cannot merge with the group's.
     #[error(
-        "this node has a database {0} of another group or generation, and a name belongs to one group on a node. If the ticket is from `kvdb share --new-group`, move this copy there with `--leave-group`. Otherwise ask the issuer to share under another name: `kvdb share NEW`, and `kvdb export --siblings --db {0} | kvdb import --db NEW -`"
+        "this node has a database {0} of another group or generation, and a name belongs to one group on a node. If the ticket is from `kvdb share --new-group`, move this copy there with `--leave-group`. Otherwise ask the issuer to share under another name: `kvdb share NEW`, and `kvdb export --db {0} | kvdb import --db NEW -`"
     )]
     OtherGroup(DatabaseName),
     /// Removing the copy would lose writes.
     #[error(
-        "{blocks} write(s) to {name} are on no connected subscriber that may write and stays, so this is the last copy that is known to exist; save it with `kvdb export --siblings --db {name} > FILE`, and then connect such a subscriber and repeat, or delete the copy with `--force`. If no writer is left, {way}", way = way_out(.name)
+        "{blocks} write(s) to {name} are on no connected subscriber that may write and stays, so this is the last copy that is known to exist; save it with `kvdb export --db {name} > FILE`, and then connect such a subscriber and repeat, or delete the copy with `--force`. If no writer is left, {way}", way = way_out(.name)
     )]
     Unsent {
         /// The database.

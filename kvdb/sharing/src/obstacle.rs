@@ -138,7 +138,7 @@ fn ways_out(name: &DatabaseName, has_unsent: bool) -> String {
     };
     format!(
         "{ticket}. If the group was taken over or is gone, {}. To give up the copy, save it with \
-         `kvdb export --siblings --db {name} > FILE`, and run `kvdb unsubscribe {name} --force`",
+         `kvdb export --db {name} > FILE`, and run `kvdb unsubscribe {name} --force`",
         way_out(name)
     )
 }
@@ -342,7 +342,7 @@ impl ActiveSubscription<'_> {
         } else {
             format!(
                 "this node has writes to {name} that the group has refused, and needs a writer's copy to undo them; start or resume a writer. \
-                 If none is left, {}. Behind an air gap, this is their last copy: save it with `kvdb export --siblings --db {name} > FILE`, and set the node up again",
+                 If none is left, {}. Behind an air gap, this is their last copy: save it with `kvdb export --db {name} > FILE`, and set the node up again",
                 way_out(name)
             )
         };

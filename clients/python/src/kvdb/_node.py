@@ -240,7 +240,7 @@ def start_replica(
 
     Writes that are unsent when the node stops are sent after its next start. If the directory belonged to a private node,
     a database with the name of a granted one is merged into the fleet's. A replica that knows of its removal does not
-    start; run `kvdb up` on its directory to save its data with `kvdb export --siblings`.
+    start; run `kvdb up` on its directory to save its data with `kvdb export`.
 
     The replica uses `HTTPS_PROXY`, `NO_PROXY`, `SSL_CERT_FILE` and `SSL_CERT_DIR`. It only makes outbound connections, so
     the other replicas of its site cannot connect to it unless `settings` has `p2p.listen`.

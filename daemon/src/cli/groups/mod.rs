@@ -103,7 +103,7 @@ pub(super) struct PauseArgs {
 pub(super) struct UnsubscribeArgs {
     #[command(flatten)]
     database: DatabaseArgs,
-    /// Remove the copy even if no connected writer has all its writes, or this node owns the group; first run `kvdb export --siblings --db NAME > FILE`
+    /// Remove the copy even if no connected writer has all its writes, or this node owns the group; first run `kvdb export --db NAME > FILE`
     #[arg(long)]
     force: bool,
     #[command(flatten)]
