@@ -32,9 +32,9 @@ pub(crate) fn read(input: &mut dyn Read, out: &mut Collector<'_>) -> Result<(), 
                 .into());
         }
         if !matches!(start, [] | [b'{' | b'[', ..]) {
-            return Err(START
-                .error("--key-field needs JSON objects; for a table, pass --key-column")
-                .into());
+            let cause = pasted_text(start)
+                .unwrap_or("--key-field needs JSON objects; for a table, pass --key-column");
+            return Err(START.error(cause).into());
         }
         return json::read(input, &sample, out);
     }
@@ -43,14 +43,7 @@ pub(crate) fn read(input: &mut dyn Read, out: &mut Collector<'_>) -> Result<(), 
     let format = match (options.format, named) {
         (Some(format), _) => Some(format),
         (None, Some(Format::Yaml)) if options.flatten => named,
-        (None, _) if start.starts_with(b"```") => {
-            return Err(START.error("remove the Markdown code fence").into());
-        }
-        (None, _) if matches!(start, [b'/', b'/' | b'*', b' ', ..]) => {
-            return Err(START
-                .error("comments are not supported; remove this one")
-                .into());
-        }
+        (None, _) if let Some(cause) = pasted_text(start) => return Err(START.error(cause).into()),
         (None, Some(Format::Yaml)) if !is_json => return Err(START.error(NEEDS_FLATTEN).into()),
         (None, Some(_)) if !is_json => named,
         (None, _) => {
@@ -100,6 +93,15 @@ pub(crate) fn read(input: &mut dyn Read, out: &mut Collector<'_>) -> Result<(), 
                 table::read(input, sample.as_bytes(), out)
             }
         }
+    }
+}
+
+/// The error for input that starts with a code fence or a comment.
+fn pasted_text(start: &[u8]) -> Option<&'static str> {
+    match start {
+        [b'`', b'`', b'`', ..] => Some("remove the Markdown code fence"),
+        [b'/', b'/' | b'*', b' ', ..] => Some("comments are not supported; remove this one"),
+        _ => None,
     }
 }
 

@@ -471,6 +471,8 @@ fn documents_are_stored_whole_under_their_key_field() {
         ),
         ("[1]", "not an object"),
         ("_id,name\na,b", "--key-column"),
+        ("```json\n{}", "code fence"),
+        ("// note\n{}", "comments are not supported"),
     ] {
         let last = import_documents(input).pop().unwrap();
         assert!(
