@@ -171,7 +171,9 @@ fn start_as_advised(node: &mut Node) {
 fn follow_advice(node: &mut Node) {
     let mut followed = Vec::new();
     loop {
-        let backup = node.client(&["backup", "backup", "--keep", "1"]);
+        // After an accepted loss, no backup would replace the earlier store's.
+        drop(fs::remove_dir_all(node.path("backup")));
+        let backup = node.client(&["backup", "backup"]);
         if backup.status.success() && node.cli(&["verify"]).output().unwrap().status.success() {
             break;
         }

@@ -269,7 +269,16 @@ impl Shards {
             }
             for record in shard.read(RocksStore::databases).unwrap_or_default() {
                 let name = record.name;
-                if let Some(cause) = shard.damage(&record.id) {
+                // A start takes its first sample before it has tried to open any database.
+                let is_closed = !sample.databases.contains_key(&record.id);
+                let unreadable_state = || {
+                    let cause = corrupt.get(&record.id).filter(|_| is_closed)?;
+                    shard
+                        .read(|store| store.meta(&record.id))
+                        .is_err()
+                        .then(|| cause.clone())
+                };
+                if let Some(cause) = shard.damage(&record.id).or_else(unreadable_state) {
                     sample.findings.add(Reason::DatabaseUnavailable, || {
                         let message = format!("cannot open database {name}: {cause}; replace it with `kvdb verify --db {name} --from PEER --repair --lose`, and omit `--from PEER` if no peer has it");
                         (Subject::database(&name), message)
@@ -282,7 +291,7 @@ impl Shards {
                         let message = format!("this copy of database {name} is corrupt: {cause}; check the disk, and run `kvdb verify --db {name} --from PEER --repair` on this node{alone}");
                         (Subject::database(&name), message)
                     });
-                } else if !sample.databases.contains_key(&record.id) {
+                } else if is_closed {
                     closed += 1;
                 }
             }

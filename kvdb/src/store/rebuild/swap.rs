@@ -27,7 +27,7 @@ pub(super) fn draft(store: &Path) -> PathBuf {
 /// Makes the draft the store's contents.
 pub(super) fn commit(store: &Path) -> io::Result<()> {
     sync_directory(&draft(store))?;
-    fs::rename(draft(store), store.join(READY))
+    rename(&draft(store), &store.join(READY))
 }
 
 /// Completes a committed rebuild of a locked store, or undoes any other.
@@ -42,7 +42,7 @@ pub(in crate::store) fn finish(store: &Path) -> io::Result<()> {
             fs::remove_file(store.join(name))?;
         }
         sync_directory(store)?;
-        fs::rename(&ready, &moving)?;
+        rename(&ready, &moving)?;
     }
     if moving.try_exists()? {
         sync_directory(store)?;
