@@ -180,7 +180,10 @@ fn follow_advice(node: &mut Node) {
         let advice = wait_for("new advice", || {
             let health = node.json("/v1/health")?;
             let conditions = health["conditions"].as_array()?.iter();
-            let mut conditions = conditions.filter(|it| it["reason"] != "writes_salvaged");
+            // `disk_fault` advises only the verification above.
+            let reasons = ["database_corrupt", "database_unavailable"];
+            let mut conditions =
+                conditions.filter(|it| reasons.iter().any(|name| it["reason"] == *name));
             conditions.find_map(|it| {
                 let message = it["message"].as_str()?.to_owned();
                 (!followed.contains(&message)).then_some(message)
