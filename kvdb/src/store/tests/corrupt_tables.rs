@@ -213,7 +213,7 @@ fn rebuild_keeps_the_records_around_and_between_corrupt_blocks() {
             .into_iter()
             .find(|(name, _)| is_wanted(name))
             .unwrap();
-        for percent in [0, 33, 34, 66, 95] {
+        for percent in [0, 33, 34, 66, 85] {
             flip(
                 &dir.path().join(&file),
                 100 + bytes.len() as u64 * percent / 100,
