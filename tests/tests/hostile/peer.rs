@@ -256,7 +256,7 @@ pub(super) fn framed(body: &[u8]) -> Vec<u8> {
 /// What a standalone node of this release announces: block formats 2 and 3, catching up by rows, and spreading.
 pub(super) const HELLO: Hello = Hello {
     version: 1,
-    features: 1 | 8 | 64 | 128 | 1024,
+    features: 1 | 8 | 64 | 128 | 1024 | 2048,
     max_frame_bytes: MAX_FRAME_BYTES as u64,
     credit_bytes: SYNC_CREDIT_BYTES,
 };

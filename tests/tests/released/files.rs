@@ -71,7 +71,13 @@ fn assert_files(node: &Node, database: &str, recorded: &str) {
 fn assert_trash(release: Release, node: &Node, name: &str) {
     let recorded = records(&release.read(&format!("files/{name}/trash.json")));
     assert!(!recorded.is_empty());
-    assert_eq!(records(&run(node, "trash --json")), recorded, "{name}");
+    let mut listed = records(&run(node, "trash --json"));
+    for entry in &mut listed {
+        // Release 0.8.0 stored this time, but did not list it.
+        let written_ms = entry.as_object_mut().unwrap().remove("written_ms");
+        assert!(written_ms.unwrap().as_u64() > Some(0));
+    }
+    assert_eq!(listed, recorded, "{name}");
 }
 
 /// Completes an upload that `interrupt_upload` in `scripts/golden.sh` has left.
