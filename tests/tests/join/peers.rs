@@ -43,7 +43,9 @@ fn up_refuses_a_peer_which_then_still_syncs() {
 
 #[test]
 fn confirmed_move_founds_a_fleet_and_the_manual_leads_back() {
-    let [other, mut host] = pair();
+    let [mut other, mut host] = pair();
+    // A founder that a stranger dials is not ready, because it suspects a wiped disk.
+    other.0.stop();
     up(&mut host, &["--leave-peers"]);
     host.0.wait_ready();
     host.0.stop();
@@ -55,6 +57,7 @@ fn confirmed_move_founds_a_fleet_and_the_manual_leads_back() {
 
     let saved = host.run(&["export", "/apart"]);
     host.0.stop();
+    other.0.start();
     let empty = host.0.path("empty");
     host.0.set("KVDB_DATA_DIR", empty).start();
     let imported = output(&mut host.0.cli(&["import", "-"]), saved);
