@@ -61,7 +61,9 @@ def test_file_is_one_entry_and_each_of_its_versions_can_return(page: Page, clust
     wait_until(lambda: get_file(laptop, "/film") == old)
 
 
-def test_undo_covers_a_whole_folder_and_keeps_a_key_that_is_younger_than_the_period(page: Page, cluster: Cluster) -> None:
+def test_undo_covers_a_whole_folder_and_keeps_a_key_that_is_younger_than_the_period(
+    page: Page, cluster: Cluster
+) -> None:
     laptop = cluster.peer("laptop")
     keys = [f"/notes/{n:04}" for n in range(1200)] + ["/other"]
     laptop.json("POST", "batch", json={"ops": [{"put": key, "value": "old"} for key in keys]})

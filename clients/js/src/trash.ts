@@ -59,6 +59,9 @@ export interface Undone {
 
 type LostRecord = Omit<LostValue, "value"> & { value?: string; encoding?: string };
 
+/** A server of release 0.8.0 has no dry runs. */
+type UndoPage = Omit<Undone, "wouldRestore"> & Partial<Undone> & { next: string | null };
+
 async function ask<T>(transport: Transport, call: Call): Promise<T> {
   transport.checkOneServer("each standalone node has its own trash, and a fleet has only its backups");
   return camelCase(await transport.json(call)) as T;
@@ -101,9 +104,16 @@ export async function undo(transport: Transport, keys: Params, options: UndoOpti
   else if (since !== undefined) params.within_ms = checkedMs("since", since, 0, MAX_TTL_MS);
   const effect = "some keys may have been restored";
   const call: Call = { method: "POST", route: "undo", params, signal, effect, repeat: "unless_written" };
-  const total: Undone = { restored: 0, unchanged: 0, skipped: [], otherValues: [], incomplete: false, wouldRestore: [] };
+  const total: Undone = {
+    restored: 0,
+    unchanged: 0,
+    skipped: [],
+    otherValues: [],
+    incomplete: false,
+    wouldRestore: [],
+  };
   do {
-    const page = await ask<Undone & { next: string | null }>(transport, call).catch((error: unknown) => {
+    const page = await ask<UndoPage>(transport, call).catch((error: unknown) => {
       if (!(error instanceof KvdbError) || !total.restored) throw error;
       throw new MaybeWritten(`the undo stopped after ${total.restored} keys: ${error.message}`, error);
     });

@@ -37,7 +37,11 @@ export function openUndo(database, root) {
   openDialog({
     title: `Undo recent changes in ${database.name}`,
     body: [
-      h("p", {}, "What was deleted in this period comes back on all devices, with its last content. What was added stays."),
+      h(
+        "p",
+        {},
+        "What was deleted in this period comes back on all devices, with its last content. What was added stays.",
+      ),
       h("div", { class: "row" }, field("In the last", count), field("Unit", unit)),
       muted("Choose a period that begins just before the mistake. It counts from when a change reached this device."),
       field("Folder", folder),
