@@ -42,7 +42,7 @@ fn garbage() -> Vec<(&'static str, Vec<u8>)> {
         ),
         ("malformed", framed(&nested)),
         ("malformed", framed(&empty)),
-        ("unknown kind 9", framed(&[0x81, 0x09])),
+        ("unknown kind 10", framed(&[0x81, 0x0a])),
         ("malformed", framed(&[0x82, 0x01, 0x58, 0x20])),
     ]
 }
