@@ -49,7 +49,8 @@ const REPLACEMENTS: &[(&str, &str)] = &[
 /// The commands that create what a page's examples assume.
 fn preparation(page: &str) -> &'static [&'static str] {
     match page.trim_start_matches("kvdb ") {
-        "backup" | "token" => &["kvdb up"],
+        "backup" => &["kvdb up", "kvdb put /rack/7 up"],
+        "token" => &["kvdb up"],
         "share" => &[
             "kvdb init --data-dir new | sed -n 's/^peer //p' > id",
             "kvdb peer",
