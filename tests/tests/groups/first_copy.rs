@@ -134,8 +134,11 @@ fn node_gets_no_deleted_value_that_its_admitter_had_not_received() {
         if is_readmitted {
             subscribe(&late, &ok(&a, "share notes"));
             ok(&a, "put /kept x --require 3 --deadline 1m");
+            wait_seen(&b, &late, |_| true);
             ok(&a, "subscribers notes --remove late");
-            wait_seen(&b, &late, |subscriber| subscriber["right"] == "removed");
+            wait_for("the removal", || {
+                !subscription(&b).to_string().contains(r#""name":"late""#)
+            });
         }
         a.stop();
         delete_password(&b, false);
