@@ -131,7 +131,8 @@ fn wait_needs_another_writer_or_else_the_connected_readers() {
 
     writer.freeze();
     run(&a, "put /1 x");
-    run(&reader, "wait --wait 1m");
+    // `kvdb wait` would give the frozen writer 5 s, in which the closing of a duplicate connection can end its sync stream.
+    wait_for("the reader's copy", || attempt(&reader, "get /1").0 == 0);
     assert!(!has_sent(), "a reader stands in for a connected writer");
     writer.resume();
     run(&a, "wait --wait 1m");
