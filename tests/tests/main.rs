@@ -47,3 +47,13 @@ mod snapshot;
 mod space;
 mod support;
 mod watch;
+
+/// Checks that no key in the output of `kvdb export --siblings` has several values, even equal ones.
+#[track_caller]
+fn assert_one_sibling_each(export: &str) {
+    for line in export.lines() {
+        let record: serde_json::Value = serde_json::from_str(line).unwrap();
+        let count = record["siblings"].as_array().map_or(0, Vec::len);
+        assert!(count <= 1, "{line}");
+    }
+}

@@ -720,8 +720,7 @@ fn add_only_prefix_never_becomes_writable_for_its_tills() {
 
 /// Unlike `kvdb conflicts`, this also finds a write that was applied twice.
 fn assert_no_siblings(host: &Host) {
-    let count = |command| host.sh(command).lines().count();
-    assert_eq!(count("export --siblings"), count("export"));
+    crate::assert_one_sibling_each(&host.sh("export --siblings"));
 }
 
 #[test]

@@ -283,6 +283,5 @@ fn till_sells_through_a_rebase_that_resumes_after_every_interruption() {
     sh(&chain.till, "replicas excluded --discard 1");
     sh(&chain.till, "wait --wait 1m");
     assert_eq!(sh(&chain.members[1], "count /sales"), sales.to_string());
-    let count = |command| sh(&chain.members[1], command).lines().count();
-    assert_eq!(count("export --siblings"), count("export"));
+    crate::assert_one_sibling_each(&sh(&chain.members[1], "export --siblings"));
 }
