@@ -95,7 +95,7 @@ impl Conflict {
         });
         format!(
             "database {name} has generation {} here, but {}, and generations never merge; on each node that should give way, \
-             save what you need with `kvdb export --siblings --db {name} > FILE`, since it may have the last copy of its generation, \
+             save what you need with `kvdb export --db {name} > FILE`, since it may have the last copy of its generation, \
              then run `kvdb unsubscribe {name} --force` and `kvdb subscribe {name}`",
             self.ours,
             theirs.collect::<Vec<_>>().join(", ")
