@@ -39,7 +39,7 @@ impl WantedBlocks {
         match self {
             Self::None => 0,
             Self::All => 1,
-            Self::Since(time) => time.0.max(2),
+            Self::Since(time) => time.0.saturating_add(2).min(crdt::limits::MAX_UINT),
         }
     }
 
@@ -48,7 +48,7 @@ impl WantedBlocks {
         match number {
             0 => Self::None,
             1 => Self::All,
-            time => Self::Since(WallTime(time)),
+            number => Self::Since(WallTime(number - 2)),
         }
     }
 }

@@ -12,7 +12,7 @@
 //! | 5 blocks | list of 1 to 4,096 blocks in merge order: 64 KiB, one larger block, or the blocks of one rebase |
 //! | 6 ack | bytes consumed in this session, changed durable entries `[writer, seq, …]` |
 //! | 8 error | code (1 version, 2 protocol, 3 limit), up to 512 bytes of text as a byte string |
-//! | 9 wanted | 0 if the sender awaits its first copy, 1 if it has that, or else the Unix ms from which it takes blocks as one; a subscriber sends it before each `have` |
+//! | 9 wanted | 0 if the sender awaits its first copy, 1 if it has that, or else 2 + the Unix ms from which it takes blocks as one; a subscriber sends it when it changes, and before each `have` unless it is 1 |
 //! | 16 want | none, or to resume: boot id, view, chunks received, cursor |
 //! | 17 head | next chunk (0 for a different snapshot), head |
 //! | 18 chunk | boot id, view, number from 0, next cursor (empty at the end), chunk hash, chunk (about 256 KiB) |

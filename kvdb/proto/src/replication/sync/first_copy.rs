@@ -3,7 +3,7 @@
 //! **The rule.** A *newcomer*, a peer without a first copy, gets no block. This node reports the withheld blocks as compacted, so a peer of
 //! any release fetches rows.
 //!
-//! A subscriber knows from its admission whether it is a newcomer, and states that in each round. If it lacked nothing then, it is one only
+//! A subscriber knows from its admission whether it is a newcomer, and then states that in each round. If it lacked nothing then, it is one only
 //! for a sender that has older blocks for it. Any other peer is one if it lacks the
 //! [start](Local::shares_start) of this node's history, and was not known before that start. Fleet members hold everything, and are never
 //! newcomers.
@@ -41,31 +41,40 @@ impl FirstCopy {
 }
 
 impl SyncMachine {
-    /// States what this node may get as blocks, if it is a subscriber.
+    /// Runs before each summary. A subscriber that has its first copy states nothing, which is what a new session assumes.
     pub(super) fn state_wanted(&mut self, peer: PeerId, database: DatabaseId) {
-        if let Some(group) = self.access.rules.groups.shared.get(&database)
-            && (self.peers.get(&peer)).is_some_and(|it| it.shares(READS_WANTED))
+        if let Some(wanted) = self.wanted_from(&peer, &database)
+            && wanted != WantedBlocks::All
         {
-            self.send(peer, Frame::Wanted(database, group.wanted));
+            self.send(peer, Frame::Wanted(database, wanted));
         }
     }
 
-    /// Runs when that has changed. A peer that withholds its blocks needs a round to resume.
+    /// Runs when the wanted blocks have changed. A peer that withholds its blocks needs a round to resume.
     pub(super) fn restate_wanted(&mut self, id: SessionId) {
         let Some(session) = self.sessions.get(&id) else {
             return;
         };
         let is_waiting = !session.is_synced() || session.refuses_rows;
-        self.state_wanted(session.peer, session.database);
+        if let Some(wanted) = self.wanted_from(&session.peer, &session.database) {
+            self.send(session.peer, Frame::Wanted(session.database, wanted));
+        }
         if is_waiting {
             self.schedule_round(id, self.now);
         }
     }
 
+    /// What this node may get as blocks; `None` unless it and the peer are subscribers that state that to each other.
+    fn wanted_from(&self, peer: &PeerId, database: &DatabaseId) -> Option<WantedBlocks> {
+        let group = self.access.rules.groups.shared.get(database)?;
+        let reads_wanted = self.peers.get(peer)?.shares(READS_WANTED);
+        reads_wanted.then_some(group.wanted)
+    }
+
     /// Runs after a log read. Makes a peer a newcomer if its first blocks would be older than its admission.
     pub(super) fn withhold_earlier_blocks(&mut self, id: SessionId) {
         if let Some(session) = self.sessions.get_mut(&id)
-            && let Some(WantedBlocks::Since(time)) = session.wanted
+            && let WantedBlocks::Since(time) = session.wanted
             && let Some(local) = self.locals.get(&session.database)
             && session.sender.has_queued_before(time)
             && !Flaw::FirstCopyIsBlocks.is_active()
@@ -87,7 +96,7 @@ impl SyncMachine {
             return false;
         };
         let is_newcomer = self.is_newcomer(session, local, theirs);
-        let lacks_copy = is_newcomer || matches!(session.wanted, Some(WantedBlocks::Since(_)));
+        let lacks_copy = is_newcomer || matches!(session.wanted, WantedBlocks::Since(_));
         let next = match &session.sender.first_copy {
             FirstCopy::Unknown if is_newcomer && !theirs.dominates(local.vv()) => {
                 FirstCopy::Awaited(local.vv().clone())
@@ -111,8 +120,12 @@ impl SyncMachine {
     fn is_newcomer(&self, session: &Session, local: &Local, theirs: &VersionVector) -> bool {
         let Session { peer, database, .. } = session;
         let is_early = (self.early.get(database)).is_some_and(|peers| peers.contains(peer));
-        let inferred = !(local.shares_start(theirs) || is_early);
-        (session.wanted).map_or(inferred, |wanted| wanted == WantedBlocks::None)
+        let lacks_copy = if self.wanted_from(peer, database).is_some() {
+            session.wanted == WantedBlocks::None
+        } else {
+            !(local.shares_start(theirs) || is_early)
+        };
+        lacks_copy
             && self.catch_up.options.is_some()
             && *self.access.of(peer) != Access::Member
             && !Flaw::FirstCopyIsBlocks.is_active()

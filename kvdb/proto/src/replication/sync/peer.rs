@@ -254,10 +254,10 @@ impl SyncMachine {
                 }
             }
             Frame::Wanted(database, wanted) => {
-                if let Some(id) = self.target(from, database)
+                if let Some(id) = self.offered_session(from, database)
                     && let Some(session) = self.sessions.get_mut(&id)
                 {
-                    session.wanted = Some(wanted);
+                    session.wanted = wanted;
                 }
             }
             Frame::Ack {

@@ -69,8 +69,8 @@ pub(super) struct Session {
     pub(super) offered_at: Option<Moment>,
     /// When a round first showed that this node is below the peer's floor.
     pub(super) below_floor_at: Option<Moment>,
-    /// What the peer may get as blocks; `None` unless it has stated that.
-    pub(super) wanted: Option<WantedBlocks>,
+    /// What the peer has last stated that it may get as blocks.
+    pub(super) wanted: WantedBlocks,
     /// The blocks that the peer has acknowledged as durable.
     pub(super) durable: PeerVector,
     /// The last block of the latest chosen proposal that the peer is known to have on disk.
@@ -111,7 +111,7 @@ impl Session {
             offered: None,
             offered_at: None,
             below_floor_at: None,
-            wanted: None,
+            wanted: WantedBlocks::All,
             durable: PeerVector::default(),
             chosen: None,
             proposed: None,

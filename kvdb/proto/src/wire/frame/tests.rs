@@ -164,7 +164,7 @@ fn golden_frames() {
         format!("8406{db}1a00011170{list}"),
         format!("8207{db}"),
         "830802426e6f".to_owned(),
-        format!("8309{db}1903e8"),
+        format!("8309{db}1903ea"),
         format!("8210{db}"),
         format!("8610{db}1903e80502426174"),
         format!("8411{db}004468656164"),

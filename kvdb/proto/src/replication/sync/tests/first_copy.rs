@@ -288,7 +288,7 @@ fn reader_that_joined_an_empty_group_carries_the_first_write_of_a_writer_that_ha
 {
     let (mut world, db) = opened(World::of(3));
     world.set_group(1, db, &[0, 1], &[]);
-    world.want(2, db, WantedBlocks::Since(crdt::WallTime(2)));
+    world.want(2, db, WantedBlocks::Since(crdt::WallTime(1)));
     world.put(1, db, "/first", 10);
     while world.step() {}
     for writer in [1, 0] {
