@@ -318,6 +318,9 @@ impl TicketIssuer<'_> {
             self.grant(peer, right, host)?;
         }
         self.0.refresh(host);
+        // The node dates its admission by this declaration, because its own clock may be wrong.
+        let record = &mut self.0.record;
+        record.roster.renew_declaration(&record.id, self.0.me, host);
         let accepted = copy.accepted(self.0.roster(), host.peers);
         Ok(bounded(&union([&accepted, self.0.target()].into_iter())))
     }

@@ -166,7 +166,7 @@ impl Group {
         if is_new_admission || group.wanted == WantedBlocks::None {
             let has_target = |copy: &LocalCopy| copy.merged.dominates(group.target());
             group.wanted = if host.copy.is_some_and(has_target) {
-                WantedBlocks::Since(WallTime(host.now_ms))
+                WantedBlocks::Since(WallTime(roster.declared_at(&by).unwrap_or(host.now_ms)))
             } else {
                 WantedBlocks::None
             };

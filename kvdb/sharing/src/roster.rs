@@ -426,6 +426,24 @@ impl Roster {
         {
             return;
         }
+        self.sign_declaration(group, me, declaration, host);
+    }
+
+    /// Signs this node's declaration again, so that the roster shows its [current time](Self::declared_at).
+    pub(crate) fn renew_declaration(&mut self, group: &GroupId, me: PeerId, host: &Host<'_>) {
+        if let Some(declaration) = self.declaration(&me).cloned() {
+            self.sign_declaration(group, me, declaration, host);
+        }
+    }
+
+    fn sign_declaration(
+        &mut self,
+        group: &GroupId,
+        me: PeerId,
+        declaration: Declaration,
+        host: &Host<'_>,
+    ) {
+        let last = self.extension.declarations.get(&me);
         let mut new = SignedDeclaration {
             // The version is at least the wall-clock time, because after a restore or a removal the node does not know its last version.
             version: last.map_or(0, |it| it.version + 1).max(host.now_ms),
@@ -436,6 +454,12 @@ impl Roster {
             .signer
             .sign(&message(DECLARATION, group, &Standard.encode(&new)));
         self.extension.declarations.insert(me, new);
+    }
+
+    /// When a node signed its declaration, in Unix ms by its own clock.
+    pub(crate) fn declared_at(&self, peer: &PeerId) -> Option<u64> {
+        let signed = self.extension.declarations.get(peer)?;
+        Some(signed.version)
     }
 
     pub(crate) fn set_presence(

@@ -177,3 +177,17 @@ fn node_that_joins_an_empty_group_wants_later_blocks_until_it_has_one() {
     world.settle(&[0, 1]);
     assert_eq!(world.group(1).wanted_blocks(), WantedBlocks::All);
 }
+
+#[test]
+fn node_dates_its_admission_by_its_admitters_clock() {
+    let mut world = World::new(0);
+    world.now = Duration::from_secs(100);
+    let ticket = world.issue_to(0, 1, Right::Read).unwrap();
+    world.now = Duration::from_secs(70);
+    world.redeem(1, &ticket).unwrap();
+    let admitted_at = crdt::WallTime(100_000);
+    assert_eq!(
+        world.group(1).wanted_blocks(),
+        WantedBlocks::Since(admitted_at)
+    );
+}
