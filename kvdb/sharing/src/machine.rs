@@ -897,7 +897,9 @@ impl Group {
     /// The disputed changes may themselves determine which nodes are writers. So for each refusing writer, only the nodes that are writers
     /// in both its roster and this node's roster must have refused the change.
     fn discard_refused_changes(&mut self, host: &Host<'_>) {
-        let ours = &self.joined_peers() & &with_write_right(self.others());
+        let mut ours = &self.joined_peers() & &with_write_right(self.others());
+        // A writer that refuses this node, as after a move to another group, accepts none of its changes.
+        ours.retain(|writer| !self.is_refused_by(writer));
         let differing = |peer: &PeerId| match &self.exchanges.get(peer)?.outcome {
             Some(Outcome::Differs(theirs)) => self.outcome(peer).map(|_| theirs),
             _ => None,

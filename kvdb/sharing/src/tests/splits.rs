@@ -94,3 +94,23 @@ fn writer_awaits_a_readers_block_although_its_author_had_set_it_aside() {
     };
     assert_eq!(view.lacked_from(), [world.id(1)]);
 }
+
+#[test]
+fn reader_discards_its_refused_change_although_a_writer_is_no_longer_in_the_group() {
+    let mut world = World::new(0);
+    for node in [1, 2, 3] {
+        world.admit(0, node, Right::Write);
+    }
+    world.settle(&ALL);
+    let leaver = world.id(3);
+    world.with(3, |group, host| {
+        let founding = founding([8; 16], Charter::default());
+        *group = Some(Group::found(leaver, founding, host));
+    });
+    assert!(world.restrict(0, 2, Right::Read));
+    world.settle(&[0, 1]);
+    assert!(world.restrict(2, 0, Right::Removed));
+    world.settle(&[0, 1, 2, 3]);
+    assert!(world.group(2).is_refused_by(&leaver));
+    assert_eq!(world.right(2, 0), Some(Right::Write));
+}
