@@ -1,7 +1,7 @@
 //! Performs the actions of catching up by rows.
 
 use crdt::internal::mirror::respond;
-use crdt::{DatabaseId, Store as _, View as _};
+use crdt::{DatabaseId, Store as _, View as _, WallTime};
 use kvdb_proto::engine::internal::{MirrorTask, Task};
 use kvdb_proto::engine::machine::Reply;
 use kvdb_proto::replication::backend::PlainView;
@@ -55,7 +55,7 @@ impl World {
             return;
         }
         let all: Vec<NodeId> = (0..self.nodes.len()).collect();
-        self.observe_newcomer(node, database, &all);
+        self.observe_newcomer(node, database, &all, None);
     }
 
     /// Tells the checkers that a node must get its first copy as rows from those of `senders` that run the current release.
@@ -64,6 +64,7 @@ impl World {
         node: NodeId,
         database: DatabaseId,
         senders: &[NodeId],
+        complete_at: Option<WallTime>,
     ) {
         let mut senders = senders.to_vec();
         senders.retain(|id| self.is_current_release(*id));
@@ -72,6 +73,7 @@ impl World {
             database,
             public_key: self.view().public_key(node),
             senders: &senders,
+            complete_at,
         });
     }
 

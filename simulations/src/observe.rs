@@ -166,6 +166,8 @@ pub enum Observation<'a> {
         public_key: [u8; 32],
         /// The nodes of the current release.
         senders: &'a [NodeId],
+        /// The time by its admitter's clock, if it lacked none of that node's blocks. It may get any later block.
+        complete_at: Option<WallTime>,
     },
     /// Blocks went out to a peer.
     Sent {

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crdt::{DatabaseId, Dot, WriteSet};
+use crdt::{DatabaseId, Dot, WallTime, WriteSet};
 
 use super::{Check, Copy, Model, Verdict};
 use crate::fleet::FleetObservation;
@@ -68,10 +68,17 @@ impl Check for FirstCopy {
                 database,
                 public_key,
                 senders,
+                complete_at,
             } => {
+                let is_earlier = |dot: &Dot| {
+                    let block = model.blocks.get(&(database, *dot));
+                    let written = block.map(|block| WallTime(block.stamp().unix_ms()));
+                    complete_at.is_none() || written < complete_at
+                };
                 let dead_at = |sender: &NodeId| {
                     let puts = model.copy(*sender, database).dead.iter();
-                    let dots: BTreeSet<Dot> = puts.map(|(_, dot)| *dot).collect();
+                    let dots: BTreeSet<Dot> =
+                        puts.map(|(_, dot)| *dot).filter(is_earlier).collect();
                     (*sender != node && !dots.is_empty()).then_some((*sender, dots))
                 };
                 let dead: BTreeMap<_, _> = senders.iter().filter_map(dead_at).collect();

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crdt::{Dot, ReplicaId, VersionVector};
+use crdt::{Dot, ReplicaId, VersionVector, WallTime};
 use kvdb_proto::engine::machine::Work;
 use kvdb_proto::internal::trash::TrashPurge;
 use kvdb_sharing::{
@@ -185,6 +185,7 @@ impl World {
         self.groups.moves.bring(new.id(), &brought);
         self.groups.rights.accepted.merge(&brought);
         self.arrive(id, new.target());
+        self.observe_admission(id, new.target(), &[], None);
         self.audit_departure_from_group(id);
         self.update_group(id, |group, _| *group = Some(new))
     }
@@ -192,7 +193,6 @@ impl World {
     /// Runs before a node enters a group that has the blocks `target`.
     pub(super) fn arrive(&mut self, id: NodeId, target: &VersionVector) {
         self.forget_purges(id);
-        self.observe_admission(id, target, &[]);
         let has_more = !target.dominates(&self.shared_blocks(id));
         let arrivals = &mut self.groups.moves.arrivals;
         arrivals.remove(&id);
@@ -201,20 +201,27 @@ impl World {
         }
     }
 
-    /// Updates the check of first copies. A node that lacks none of its admitter's blocks, `target`, has its first copy. Any other is a
-    /// newcomer again for the nodes that have removed it.
+    /// Updates the check of first copies. The node, which was admitted with the blocks `target`, is a newcomer for `senders`. If it
+    /// lacks none of those blocks, that concerns only the blocks before `time`, by its admitter's clock.
     pub(super) fn observe_admission(
         &mut self,
         id: NodeId,
         target: &VersionVector,
-        removers: &[NodeId],
+        senders: &[NodeId],
+        time: Option<WallTime>,
     ) -> Option<()> {
         let database = self.shared()?;
+        // A node of an earlier release does not state what it wants.
+        let senders = if self.is_current_release(id) {
+            senders
+        } else {
+            &[]
+        };
         if self.shared_blocks(id).dominates(target) {
             self.joined.insert(CopyId::new(id, database));
-            self.observe_newcomer(id, database, &[]);
-        } else if !removers.is_empty() && self.is_current_release(id) {
-            self.observe_newcomer(id, database, removers);
+            self.observe_newcomer(id, database, senders, time);
+        } else if !senders.is_empty() && self.joined.contains(&CopyId::new(id, database)) {
+            self.observe_newcomer(id, database, senders, None);
             self.count("group_readmitted_behind");
         }
         Some(())

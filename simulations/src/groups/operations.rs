@@ -290,7 +290,7 @@ impl World {
                 self.groups.moves.arrivals.remove(&id);
                 if self.groups.group(id).is_none() {
                     // Without an admission, a rogue node states that it has its first copy.
-                    self.observe_admission(id, &VersionVector::default(), &[]);
+                    self.observe_admission(id, &VersionVector::default(), &[], None);
                 }
                 self.audit_brought(id);
                 self.apply_rules(id);
@@ -382,8 +382,11 @@ impl World {
             let group = self.group_id(writer)?;
             self.groups.moves.bring(&group, &copy.merged);
         }
+        let admitted_at = Some(self.nodes.get(writer)?.clock.read(self.now));
         if !is_member {
             self.arrive(id, &target);
+            let all: Vec<NodeId> = (0..self.nodes.len()).collect();
+            self.observe_admission(id, &target, &all, admitted_at);
         }
         let admitted_with = target.clone();
         self.update_group(id, |group, host| {
@@ -396,7 +399,7 @@ impl World {
             Some(())
         })??;
         if removers.contains(&writer) {
-            self.observe_admission(id, &admitted_with, &removers);
+            self.observe_admission(id, &admitted_with, &removers, admitted_at);
         }
         self.open_shared(id);
         Some("group_subscribed")
