@@ -170,6 +170,15 @@ class Cluster:
         node.start()
         return node
 
+    def pair(self) -> tuple[Node, Node]:
+        """Two standalone nodes that admit each other, but are not connected."""
+        first, second = self.add(), self.add()
+        first.flags += ["--p2p-allow", second.init()]
+        second.flags += ["--p2p-allow", first.init()]
+        first.start()
+        second.start()
+        return first, second
+
     def peer(self, name: str, token: str | None = None) -> Node:
         node = self.add(token)
         node.flags += ["--name", name, "--p2p-mdns", "false"]

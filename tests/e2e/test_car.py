@@ -51,7 +51,7 @@ def write_car(blocks: list[Any]) -> bytes:
 
 
 def test_another_implementation_reads_and_writes_the_files(cluster: Cluster) -> None:
-    a, b = cluster.standalone(), cluster.standalone()
+    a, b = cluster.pair()
     a.put("/small", b"1", ttl_ms=3_600_000)
     a.put("/large", b"\xff" * 100_000)
     a.json("PATCH", "keys/small", params={"no_ttl": "true"})
@@ -81,7 +81,9 @@ def test_another_implementation_reads_and_writes_the_files(cluster: Cluster) -> 
 
 
 def test_fleet_links_large_values_as_raw_blocks(cluster: Cluster) -> None:
-    [member], other, value = cluster.fleet(1), cluster.standalone(), b"\xff" * 100_000
+    [member], other, value = cluster.fleet(1), cluster.add(), b"\xff" * 100_000
+    other.flags += ["--p2p-enabled", "false"]
+    other.start()
     member.put("/large", value)
     data = member.request("POST", "export-car").content
     [root], blocks = read_car(data)

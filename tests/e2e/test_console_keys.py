@@ -207,9 +207,11 @@ def test_keyboard_alone_can_browse_and_edit(page: Page, node: Node) -> None:
 
 
 def test_concurrent_writes_show_two_heads_and_resolve_in_one_click(page: Page, cluster: Cluster) -> None:
-    left, right = cluster.standalone(), cluster.standalone()
+    left, right = cluster.pair()
     left.put("/k", b"left")
     right.put("/k", b"right")
+    # A first copy over the network would be rows, which have no place in the DAG.
+    left.json("POST", "import-car", data=right.request("POST", "export-car").content)
     left.json("POST", "/v1/peers", json={"address": right.address})
     visit(page, left, view="overview")
     expect(region(page, "Health")).to_contain_text("1 peer connected")
