@@ -1,4 +1,4 @@
-//! A node without peers gets a flipped bit in a table, and its user does only what the node says.
+//! A node without peers gets flipped bits in a table, and its user does only what the node says.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -58,12 +58,17 @@ impl Block {
         }
     }
 
+    /// Flips two bits, which the node cannot correct.
+    fn corrupt(self, table: &Path) {
+        self.flip(table, 0b11);
+    }
+
     /// Changes the file in place, so that a running node sees it.
-    fn flip(self, table: &Path) {
+    fn flip(self, table: &Path, bits: u8) {
         let bytes = fs::read(table).unwrap();
         let at = self.offset(&bytes);
         let file = File::options().write(true).open(table).unwrap();
-        file.write_all_at(&[bytes[at] ^ 1], at as u64).unwrap();
+        file.write_all_at(&[bytes[at] ^ bits], at as u64).unwrap();
     }
 }
 
@@ -220,14 +225,27 @@ fn follow_advice(node: &mut Node) {
 }
 
 #[test]
-fn bit_that_flips_under_a_running_node_costs_no_readable_value() {
+fn one_flipped_bit_costs_no_value_even_without_a_history() {
+    let original = compacted();
+    for block in Block::ALL {
+        let mut node = copy_of(&original);
+        block.flip(tables(&node, "rows").last().unwrap(), 0b100);
+        node.start();
+        follow_advice(&mut node);
+        assert_eq!(readable(&node).len() as u64, KEYS, "{block:?}");
+        assert!(!node.path("data/salvage").exists(), "{block:?}");
+    }
+}
+
+#[test]
+fn corruption_under_a_running_node_costs_no_readable_value() {
     let original = compacted();
     for block in Block::ALL {
         let mut node = copy_of(&original);
         node.start();
         // This opens the tables of rows.
         assert!(node.read(&key(KEYS - 1)).unwrap().ok().is_some());
-        block.flip(tables(&node, "rows").last().unwrap());
+        block.corrupt(tables(&node, "rows").last().unwrap());
         let expected = readable(&node);
         let lost = KEYS - expected.len() as u64;
         assert!(
@@ -246,7 +264,7 @@ fn stop_saves_a_table_that_the_next_start_could_not_open() {
         let mut node = copy_of(&original);
         node.start();
         assert_eq!(readable(&node).len() as u64, KEYS);
-        block.flip(tables(&node, "rows").last().unwrap());
+        block.corrupt(tables(&node, "rows").last().unwrap());
         node.stop();
         node.start();
         assert_eq!(readable(&node).len() as u64, KEYS, "{block:?}");
@@ -254,11 +272,11 @@ fn stop_saves_a_table_that_the_next_start_could_not_open() {
 }
 
 #[test]
-fn bit_that_flips_in_the_rows_of_a_stopped_node_costs_no_value_that_the_history_has() {
+fn corruption_in_the_rows_of_a_stopped_node_costs_no_value_that_the_history_has() {
     let original = filled();
     for block in Block::ALL {
         let mut node = copy_of(&original);
-        block.flip(tables(&node, "rows").last().unwrap());
+        block.corrupt(tables(&node, "rows").last().unwrap());
         start_as_advised(&mut node);
         follow_advice(&mut node);
         assert_eq!(readable(&node).len() as u64, KEYS, "{block:?}");
@@ -266,12 +284,12 @@ fn bit_that_flips_in_the_rows_of_a_stopped_node_costs_no_value_that_the_history_
 }
 
 #[test]
-fn bit_that_flips_in_another_family_costs_no_value_of_the_rows() {
+fn corruption_in_another_family_costs_no_value_of_the_rows() {
     let original = filled();
     for family in ["catalog", "state", "blocks", "log", "values"] {
         for block in [Block::Data, Block::Footer] {
             let mut node = copy_of(&original);
-            block.flip(tables(&node, family).last().unwrap());
+            block.corrupt(tables(&node, family).last().unwrap());
             start_as_advised(&mut node);
             follow_advice(&mut node);
             let is_lost = |n: &u64| family == "values" && *n >= OLD_KEYS && n.is_multiple_of(10);
@@ -285,7 +303,7 @@ fn bit_that_flips_in_another_family_costs_no_value_of_the_rows() {
 #[ignore = "slow"]
 fn rebuild_that_is_killed_at_any_sync_loses_nothing() {
     let mut original = compacted();
-    Block::Data.flip(tables(&original, "rows").last().unwrap());
+    Block::Data.corrupt(tables(&original, "rows").last().unwrap());
     original.start();
     let expected = readable(&original);
     original.wait_condition("database_corrupt");

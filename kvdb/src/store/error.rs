@@ -73,7 +73,7 @@ pub enum StoreOpenError {
     /// Committed writes are lost: the write-ahead log is corrupt, or a file is missing, truncated or corrupt.
     #[error(
         "the store at {path:?} has lost committed writes: {cause}; put its files back or restore a backup, or to open it without \
-         those writes, set store.accept_loss = {number}"
+         those writes, copy its directory and set store.accept_loss = {number}"
     )]
     DamagedLog {
         /// The store's directory.

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use kvdb_platform::fs::FileExt as _;
+use kvdb_platform::fs::{FileExt as _, sync_file};
 use kvdb_proto::format::layout::Family;
 use kvdb_proto::format::wal::Flushed;
 use kvdb_proto::internal::checksums::{self, Blocks, FileFault};
@@ -16,6 +16,8 @@ use super::{StoreError, StoreOptions};
 
 /// The combined size of a blob file's header and footer.
 const BLOB_FRAME_BYTES: u64 = 30 + 32;
+/// Ends the correction of a table on a disk that does not keep the corrected bytes.
+const MAX_CORRECTIONS: u32 = 100;
 
 /// The files with this extension, by number.
 pub(super) fn on_disk(directory: &Path, extension: &str) -> io::Result<BTreeMap<u64, PathBuf>> {
@@ -73,6 +75,22 @@ pub(super) fn check_table(path: &Path, blocks: Blocks) -> Result<(), FileFault> 
     let len = file.metadata().map_err(unreadable)?.len();
     let read_at = |offset, into: &mut [u8]| file.read_exact_at(into, offset).map_err(unreadable);
     checksums::check_table(len, &read_at, blocks)
+}
+
+/// Corrects the blocks of a table in which one bit has flipped, up to the first other corruption. Returns their number. Blocks the thread.
+pub(super) fn correct_table(path: &Path) -> io::Result<u32> {
+    let file = fs::File::options().read(true).write(true).open(path)?;
+    let len = file.metadata()?.len();
+    let read_at = |offset, into: &mut [u8]| file.read_exact_at(into, offset).map_err(unreadable);
+    let mut count = 0;
+    while count < MAX_CORRECTIONS
+        && let Some(correction) = checksums::find_correction(len, &read_at)
+    {
+        file.write_all_at(&[correction.byte], correction.offset)?;
+        sync_file(&file)?;
+        count += 1;
+    }
+    Ok(count)
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "an argument of `map_err`")]

@@ -1,4 +1,4 @@
-//! Checks one table or blob file against the checksums that RocksDB has written into it.
+//! Checks one table or blob file against the checksums that RocksDB has written into it, and finds a flipped bit in a table by them.
 //!
 //! The bindings cannot verify a single file, and a scan of a store reads neither only its new files nor all of their bytes. Every length
 //! and offset is used only after its own checksum has matched. A file with a layout that this store does not write is not called corrupt.
@@ -18,6 +18,8 @@ use twox_hash::XxHash3_64;
 const PIECE_BYTES: usize = 1 << 20;
 /// An index is read whole. The longest keys make it a quarter of its table's size.
 const MAX_INDEX_BYTES: usize = 256 << 20;
+/// The search for a flipped bit takes time in the square of a block's size: about a minute at this limit.
+const MAX_SEARCHED_BYTES: usize = 512 << 10;
 
 const UNCOMPRESSED: u8 = 0;
 const LZ4: u8 = 4;
@@ -175,29 +177,115 @@ fn mask(crc: u32) -> u32 {
 
 fn check_blocks(file: Reader<'_>, blocks: Blocks) -> Result<(), FileFault> {
     let offset = file.len.saturating_sub(TABLE_FOOTER_BYTES as u64);
-    let footer: [u8; TABLE_FOOTER_BYTES] = file.array(offset)?;
-    let (_, mut end) = footer.split_at(TABLE_FOOTER_BYTES - 12);
-    let version = end.get_u32_le();
-    ensure(end.get_u64_le() == TABLE_MAGIC, offset)?;
-    if version != TABLE_VERSION || footer[0] != XXH3 {
-        return Err(FileFault::UnknownLayout);
-    }
-    // A second magic number follows the checksum type.
-    let (_, mut fields) = footer.split_at(5);
-    let stored = fields.get_u32_le();
-    let salt = fields.get_u32_le();
-    let len = u64::from(fields.get_u32_le());
-    let table = Table { file, salt, blocks };
-    // The checksum covers the whole footer, with zeros in its own place.
-    let [mut summed @ .., last] = footer;
-    summed[5..9].fill(0);
-    let computed = table.checksum(XxHash3_64::oneshot(&summed), last, offset);
-    ensure(computed == stored, offset)?;
-    let metaindex = Extent {
-        offset: offset.saturating_sub(len + BLOCK_TRAILER_BYTES as u64),
-        len,
+    let footer = Footer::parse(&file.array(offset)?, offset)?;
+    Table::new(file, footer.salt, blocks).check_index(footer.metaindex, IndexKind::Meta)
+}
+
+/// A byte with which a corrupt block matches its checksum again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Correction {
+    /// Its offset in the table.
+    pub offset: u64,
+    /// Its right value.
+    pub byte: u8,
+}
+
+/// Corrects the first corrupt block or footer of a table, if only one of its bits has flipped.
+pub fn find_correction(len: u64, read_at: &ReadAt<'_>) -> Option<Correction> {
+    let file = Reader { read_at, len };
+    let offset = len.saturating_sub(TABLE_FOOTER_BYTES as u64);
+    let stored: [u8; TABLE_FOOTER_BYTES] = file.array(offset).ok()?;
+    let Ok(footer) = Footer::parse(&stored, offset) else {
+        return try_each_bit(stored, offset, |bytes| Footer::parse(bytes, offset).is_ok());
     };
-    table.check_index(metaindex, IndexKind::Meta)
+    let mut table = Table::new(file, footer.salt, Blocks::All);
+    table.check_index(footer.metaindex, IndexKind::Meta).err()?;
+    let block = table.mismatched?;
+    let len = usize::try_from(block.len).ok();
+    let len = len.filter(|len| *len <= MAX_SEARCHED_BYTES)?;
+    let mut stored = vec![0; len + BLOCK_TRAILER_BYTES];
+    file.read(block.offset, &mut stored).ok()?;
+    try_each_bit(stored, block.offset, |bytes| {
+        bytes.split_last_chunk().is_some_and(|(contents, trailer)| {
+            let hash = XxHash3_64::oneshot(contents);
+            footer.salt.matches(hash, *trailer, block.offset)
+        })
+    })
+}
+
+/// Flips one bit after another of the bytes at `offset`, until they are intact.
+fn try_each_bit<B: AsMut<[u8]>>(
+    mut bytes: B,
+    offset: u64,
+    is_intact: impl Fn(&B) -> bool,
+) -> Option<Correction> {
+    for at in 0..bytes.as_mut().len() {
+        let stored = *bytes.as_mut().get(at)?;
+        for bit in 0..u8::BITS {
+            let byte = stored ^ (1 << bit);
+            *bytes.as_mut().get_mut(at)? = byte;
+            if is_intact(&bytes) {
+                let offset = offset + at as u64;
+                return Some(Correction { offset, byte });
+            }
+        }
+        *bytes.as_mut().get_mut(at)? = stored;
+    }
+    None
+}
+
+struct Footer {
+    salt: Salt,
+    metaindex: Extent,
+}
+
+impl Footer {
+    fn parse(footer: &[u8; TABLE_FOOTER_BYTES], offset: u64) -> Result<Self, FileFault> {
+        let (_, mut end) = footer.split_at(TABLE_FOOTER_BYTES - 12);
+        let version = end.get_u32_le();
+        ensure(end.get_u64_le() == TABLE_MAGIC, offset)?;
+        if version != TABLE_VERSION || footer[0] != XXH3 {
+            return Err(FileFault::UnknownLayout);
+        }
+        // A second magic number follows the checksum type.
+        let (_, mut fields) = footer.split_at(5);
+        let stored = fields.get_u32_le();
+        let salt = Salt(fields.get_u32_le());
+        let len = u64::from(fields.get_u32_le());
+        // The checksum covers the whole footer, with zeros in its own place.
+        let [mut summed @ .., last] = *footer;
+        summed[5..9].fill(0);
+        let computed = salt.checksum(XxHash3_64::oneshot(&summed), last, offset);
+        ensure(computed == stored, offset)?;
+        let metaindex = Extent {
+            offset: offset.saturating_sub(len + BLOCK_TRAILER_BYTES as u64),
+            len,
+        };
+        Ok(Self { salt, metaindex })
+    }
+}
+
+/// Makes a table's checksums differ from those of the same bytes in another table.
+#[derive(Clone, Copy)]
+struct Salt(u32);
+
+impl Salt {
+    /// The checksum of the bytes at `offset`, given the last of them and the hash of the others.
+    #[expect(
+        clippy::cast_possible_truncation,
+        reason = "the format uses the lower 32 bits"
+    )]
+    fn checksum(self, hash: u64, last: u8, offset: u64) -> u32 {
+        let contents = (hash as u32) ^ u32::from(last).wrapping_mul(0x6b90_83d9);
+        let position = offset.wrapping_add(offset >> 32) as u32;
+        contents.wrapping_add(self.0 ^ position)
+    }
+
+    /// Whether the block at `offset`, whose contents have this hash, matches its trailer.
+    fn matches(self, hash: u64, trailer: [u8; BLOCK_TRAILER_BYTES], offset: u64) -> bool {
+        let [compression, stored @ ..] = trailer;
+        self.checksum(hash, compression, offset) == u32::from_le_bytes(stored)
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -208,36 +296,37 @@ enum IndexKind {
 
 struct Table<'a> {
     file: Reader<'a>,
-    /// Makes the checksums differ from those of the same bytes in another table.
-    salt: u32,
+    salt: Salt,
     blocks: Blocks,
+    /// The block at which a check has failed.
+    mismatched: Option<Extent>,
 }
 
-impl Table<'_> {
-    /// The checksum of the bytes at `offset`, given the last of them and the hash of the others.
-    #[expect(
-        clippy::cast_possible_truncation,
-        reason = "the format uses the lower 32 bits"
-    )]
-    fn checksum(&self, hash: u64, last: u8, offset: u64) -> u32 {
-        let contents = (hash as u32) ^ u32::from(last).wrapping_mul(0x6b90_83d9);
-        let position = offset.wrapping_add(offset >> 32) as u32;
-        contents.wrapping_add(self.salt ^ position)
+impl<'a> Table<'a> {
+    fn new(file: Reader<'a>, salt: Salt, blocks: Blocks) -> Self {
+        Self {
+            file,
+            salt,
+            blocks,
+            mismatched: None,
+        }
     }
 
     /// Returns the block's compression type.
-    fn check_block(&self, block: Extent) -> Result<u8, FileFault> {
+    fn check_block(&mut self, block: Extent) -> Result<u8, FileFault> {
         let mut hasher = XxHash3_64::new();
         self.file.stream(block, |piece| hasher.write(piece))?;
         let trailer: [u8; BLOCK_TRAILER_BYTES] = self.file.array(block.end())?;
-        let [compression, stored @ ..] = trailer;
-        let computed = self.checksum(hasher.finish(), compression, block.offset);
-        ensure(computed == u32::from_le_bytes(stored), block.offset)?;
+        if !self.salt.matches(hasher.finish(), trailer, block.offset) {
+            self.mismatched = Some(block);
+            return Err(FileFault::Corrupt(block.offset));
+        }
+        let [compression, ..] = trailer;
         Ok(compression)
     }
 
     /// Checks an index and the blocks that it lists.
-    fn check_index(&self, index: Extent, kind: IndexKind) -> Result<(), FileFault> {
+    fn check_index(&mut self, index: Extent, kind: IndexKind) -> Result<(), FileFault> {
         let compression = self.check_block(index)?;
         // From here on, the bytes are as RocksDB wrote them.
         let mut stored = vec![0; index_len(index.len).ok_or(FileFault::UnknownLayout)?];
@@ -339,6 +428,9 @@ pub fn check_any(data: &[u8]) -> bool {
         into.copy_from_slice(data.get(start..start + into.len()).unwrap());
         Ok(())
     };
+    if let Some(correction) = find_correction(data.len() as u64, &read_at) {
+        assert!(correction.offset < data.len() as u64);
+    }
     let passes = |name: &&str| check(name, data.len() as u64, &read_at).is_ok();
     ["1.sst", "1.blob"].iter().any(passes)
 }
@@ -351,5 +443,30 @@ mod tests {
     #[test]
     fn fuzz_corpus_has_intact_files() {
         assert!(corpus("table").iter().filter(|it| check_any(it)).count() > 3);
+    }
+
+    fn reader(table: &[u8]) -> impl Fn(u64, &mut [u8]) -> Result<(), FileFault> {
+        |offset, into| {
+            into.copy_from_slice(&table[usize::try_from(offset).unwrap()..][..into.len()]);
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn one_flipped_bit_is_corrected_anywhere_in_a_table_but_two_are_not() {
+        let mut tables = corpus("table");
+        tables.retain(|it| check_table(it.len() as u64, &reader(it), Blocks::All).is_ok());
+        let table = tables.iter().min_by_key(|it| it.len()).unwrap();
+        let len = table.len() as u64;
+        assert_eq!(find_correction(len, &reader(table)), None);
+        for (at, &byte) in table.iter().enumerate().step_by(5) {
+            let mut corrupt = table.to_vec();
+            corrupt[at] ^= 1 << (at % 8);
+            let offset = at as u64;
+            let found = find_correction(len, &reader(&corrupt));
+            assert_eq!(found, Some(Correction { offset, byte }));
+            corrupt[at] = byte ^ 3;
+            assert_eq!(find_correction(len, &reader(&corrupt)), None, "{at}");
+        }
     }
 }

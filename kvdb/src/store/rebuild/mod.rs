@@ -4,7 +4,8 @@
 //! a new id, and a copy that is no longer whole is marked, so that it does not open. It could otherwise serve an older value, or make its
 //! peers delete a key. A repair saves its values in a salvage file.
 //!
-//! The old files do not change until the new ones are durable, so a crash at any step loses nothing.
+//! A rebuild first corrects the blocks in which one bit has flipped, since one such bit in an index makes a whole table unreadable. The old
+//! files do not change otherwise until the new ones are durable, so a crash at any step loses nothing.
 
 mod orphans;
 mod readable;
@@ -64,7 +65,7 @@ fn loss_number(inner: &Inner) -> Result<u32, StoreError> {
     Ok(crc32c::crc32c(&inner.rocks().get_db_identity()?))
 }
 
-/// Rebuilds a store that corrupt tables have kept from opening, if the user has accepted the loss. Returns that loss.
+/// Rebuilds a store that corrupt tables have kept from opening, if that loses nothing or the user has accepted the loss. Returns that loss.
 pub(super) fn after_failure(
     path: &Path,
     options: &StoreOptions,
@@ -81,6 +82,7 @@ pub(super) fn after_failure(
     match Rebuild::prepare(path, options) {
         Ok(rebuild) if rebuild.is_accepted() => rebuild.run(),
         Ok(rebuild) if !rebuild.faulty.is_empty() => Err(rebuild.refusal()),
+        Ok(rebuild) if rebuild.has_corrected => rebuild.run(),
         // The cause is another file, which the first error names.
         Ok(_) | Err(_) => Err(error),
     }
@@ -106,11 +108,27 @@ impl Gap {
     }
 }
 
+/// Returns whether any bit of a corrupt table was corrected.
+fn correct(file: &Path) -> bool {
+    match files::correct_table(file) {
+        Ok(0) => false,
+        Ok(bits) => {
+            tracing::warn!(file = %file.display(), bits, "corrected flipped bits in a table; check the disk and the memory");
+            true
+        }
+        Err(error) => {
+            tracing::warn!(file = %file.display(), %error, "cannot correct a table");
+            false
+        }
+    }
+}
+
 /// A closed and locked store whose tables were checked.
 pub(super) struct Rebuild<'a> {
     recovery: Recovery<'a>,
     directory: Directory,
     faulty: Vec<FaultyTable>,
+    has_corrected: bool,
     loss_number: u32,
     /// An upper bound of the space that the new files need.
     bytes: u64,
@@ -130,8 +148,11 @@ impl<'a> Rebuild<'a> {
         };
         recovery.check_log()?;
         let listing = files::open_to_list(path).map_err(damaged(path))?;
+        let mut has_corrected = false;
         let check = |table: Table| {
             let file = path.join(&table.name);
+            files::check_table(&file, Blocks::All).err()?;
+            has_corrected |= correct(&file);
             let fault = files::check_table(&file, Blocks::All).err()?;
             let opens = files::check_table(&file, Blocks::Essential).is_ok();
             Some(FaultyTable {
@@ -142,10 +163,12 @@ impl<'a> Rebuild<'a> {
         };
         let tables = files::tables(&listing).map_err(damaged(path))?;
         let live = files::live(&listing).map_err(damaged(path))?;
+        let faulty = tables.into_iter().filter_map(check).collect();
         Ok(Self {
             recovery,
             directory,
-            faulty: tables.into_iter().filter_map(check).collect(),
+            faulty,
+            has_corrected,
             loss_number: loss_number(&listing).map_err(damaged(path))?,
             bytes: live.values().sum(),
         })
@@ -160,7 +183,10 @@ impl<'a> Rebuild<'a> {
             return "some records are unreadable".to_owned();
         };
         match self.faulty.len() - 1 {
-            0 => format!("{} is unreadable ({fault})", table.name),
+            0 => format!(
+                "{}, with {} bytes of records, is unreadable ({fault})",
+                table.name, table.len
+            ),
             more => format!(
                 "{} ({fault}) and {more} more tables are unreadable",
                 table.name

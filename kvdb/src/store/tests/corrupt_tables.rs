@@ -28,7 +28,7 @@ struct SharedTable {
 }
 
 impl SharedTable {
-    /// Flips a bit at the offset that `offset` gives for the table's length.
+    /// Flips two bits, which cannot be corrected, at the offset that `offset` gives for the table's length.
     fn corrupt_at(family: Family, offset: fn(usize) -> usize) -> Self {
         let len = if family == Family::Values { 2_000 } else { 300 };
         let mut fixture = Fixture::new();
@@ -57,7 +57,7 @@ impl SharedTable {
         let file = table.name.trim_start_matches('/').to_owned();
         let (dir, _) = fixture.close();
         let mut bytes = fs::read(dir.path().join(&file)).unwrap();
-        bytes[offset(table.size)] ^= 1;
+        bytes[offset(table.size)] ^= 3;
         fs::write(dir.path().join(&file), bytes).unwrap();
         Self {
             dir,
@@ -179,9 +179,10 @@ fn tables(store: &RocksStore, family: Family) -> Vec<crate::store::files::Table>
     tables
 }
 
+/// Flips two bits, which cannot be corrected.
 fn flip(file: &Path, offset: u64) {
     let mut bytes = fs::read(file).unwrap();
-    bytes[usize::try_from(offset).unwrap()] ^= 1;
+    bytes[usize::try_from(offset).unwrap()] ^= 3;
     fs::write(file, bytes).unwrap();
 }
 
