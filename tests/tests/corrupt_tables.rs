@@ -258,7 +258,7 @@ fn corruption_under_a_running_node_costs_no_readable_value() {
 }
 
 #[test]
-fn stop_saves_a_table_that_the_next_start_could_not_open() {
+fn stop_or_verification_saves_a_table_that_the_next_start_could_not_open() {
     let original = filled();
     for block in [Block::Index, Block::Properties, Block::Footer] {
         let mut node = copy_of(&original);
@@ -266,6 +266,11 @@ fn stop_saves_a_table_that_the_next_start_could_not_open() {
         assert_eq!(readable(&node).len() as u64, KEYS);
         block.corrupt(tables(&node, "rows").last().unwrap());
         node.stop();
+        node.start();
+        assert_eq!(readable(&node).len() as u64, KEYS, "{block:?}");
+        block.corrupt(tables(&node, "rows").last().unwrap());
+        stdout(&mut node.cli(&["verify"]));
+        node.kill();
         node.start();
         assert_eq!(readable(&node).len() as u64, KEYS, "{block:?}");
     }

@@ -77,6 +77,9 @@ impl Database {
     ) -> Result<Verified, ReadError> {
         blocking(move || {
             let store = self.read(|store| Ok(store.clone()))?;
+            if let Err(error) = store.rescue_tables_of(&self.id()) {
+                tracing::warn!(%error, "cannot check the store's tables");
+            }
             store
                 .verify_reporting(&self.id(), &mut progress)
                 .map_err(|error| read_error(&error))

@@ -4,17 +4,19 @@
 //! [rebuild](super::rebuild) has replaced it.
 //!
 //! RocksDB reads a table's footer, properties and index when it opens the table. If they become corrupt afterwards, or a
-//! data block that is in the cache, the running store still has all records, but the next start would not. **The store therefore compacts such a table when a backup finds it, and looks
+//! data block that is in the cache, the running store still has all records, but the next start would not. **The store therefore compacts such a table when a backup or a verification finds it, and looks
 //! for such tables before it stops.**
 
 use std::time::Duration;
 
-use kvdb_proto::format::layout::Family;
+use crdt::DatabaseId;
+use kvdb_proto::format::layout::{Family, number_range};
 use kvdb_proto::internal::checksums::{Blocks, FileFault};
 use rocksdb::{BottommostLevelCompaction, CompactOptions, ReadOptions};
 
 use super::corruption::{Place, table_number};
 use super::files::{self, Table};
+use super::removal::number_of;
 use super::{RocksStore, StoreError};
 
 impl RocksStore {
@@ -50,10 +52,30 @@ impl RocksStore {
         suspects: &[&str],
         limit: Duration,
     ) -> Result<bool, StoreError> {
+        self.rescue_among(files::tables(&self.0.inner)?, suspects, limit)
+    }
+
+    /// As [`Self::rescue_tables`], for the tables that may have records of one database.
+    pub(crate) fn rescue_tables_of(&self, database: &DatabaseId) -> Result<bool, StoreError> {
+        let numbers = *self.numbers(database)?;
+        let mut tables = files::tables(&self.0.inner)?;
+        tables.retain(|table| {
+            let own = number_range(number_of(table.family, numbers));
+            table.family == Family::Catalog
+                || (table.keys.start < own.end && own.start < table.keys.end)
+        });
+        self.rescue_among(tables, &[], Duration::MAX)
+    }
+
+    fn rescue_among(
+        &self,
+        mut tables: Vec<Table>,
+        suspects: &[&str],
+        limit: Duration,
+    ) -> Result<bool, StoreError> {
         let known = self.corrupt_tables()?;
         let inner = &self.0.inner;
         let began = crate::clock::now();
-        let mut tables = files::tables(inner)?;
         tables.sort_by_key(|table| table.level);
         let mut faulty = Vec::new();
         for table in tables.into_iter().take_while(|_| began.elapsed() < limit) {

@@ -28,7 +28,14 @@ impl RocksStore {
     ) -> Result<Verified, StoreError> {
         match self.snapshot(database) {
             Ok(view) => {
-                let found = verify_reporting(&view, database, &mut Zip215(rand::rng()), progress);
+                let mut found =
+                    verify_reporting(&view, database, &mut Zip215(rand::rng()), progress);
+                if let Err(error) = view.check_trash() {
+                    found.damages.push(Damage::Unreadable {
+                        part: "the trash",
+                        cause: error.to_string(),
+                    });
+                }
                 let place = Place::Copy(view.numbers.values);
                 // Each may name another table.
                 for damage in &found.damages {

@@ -349,3 +349,17 @@ fn rows_outlast_the_loss_of_any_table_of_another_family() {
         "{names:?}"
     );
 }
+
+#[test]
+fn verification_finds_a_corrupt_trash() {
+    let mut fixture = Fixture::with_trash();
+    fixture.put("/deleted", b"1");
+    fixture.delete("/deleted");
+    fixture.store.0.flush().unwrap();
+    let table = tables(&fixture.store, Family::Values).pop().unwrap();
+    let (dir, database) = fixture.close();
+    flip(&dir.path().join(&table.name), 10);
+    let found = open(dir.path()).verify(&database).unwrap();
+    let damages: Vec<_> = found.damages.iter().map(ToString::to_string).collect();
+    assert!(damages.concat().starts_with("the trash"), "{damages:?}");
+}

@@ -103,6 +103,14 @@ impl RocksView<'_> {
         Ok(lost)
     }
 
+    /// Reads every entry with its value.
+    pub(in crate::store) fn check_trash(&self) -> Result<(), StoreError> {
+        for lost in self.trashed(TrashKeys(self.numbers.values).all_entries()) {
+            self.load(lost?)?;
+        }
+        Ok(())
+    }
+
     /// Whether an undo that takes this loaded entry passes over a different value.
     fn has_other_value(&self, chosen: &TrashedValue) -> Result<bool, StoreError> {
         for other in self.trashed(TrashKeys(self.numbers.values).entries_of(&chosen.key)) {
