@@ -199,11 +199,13 @@ fn follow_advice(node: &mut Node) {
             let command = command.replace(" --from PEER", "");
             let output = node.client(&command.split(' ').collect::<Vec<_>>());
             let notes = String::from_utf8(output.stderr).unwrap();
-            let import = advised(&notes, "run `kvdb ").expect(&notes);
-            // The user knows what a recovered database was.
-            let mut import: Vec<_> = import.split(' ').collect();
-            *import.last_mut().unwrap() = "demo";
-            node.client(&import);
+            assert!(output.status.success(), "{notes}");
+            if let Some(import) = advised(&notes, "run `kvdb ") {
+                // The user knows what a recovered database was.
+                let mut import: Vec<_> = import.split(' ').collect();
+                *import.last_mut().unwrap() = "demo";
+                node.client(&import);
+            }
         } else {
             assert!(advice.contains("restart"), "{advice}");
             if let Some(number) = advised(&advice, "`--store-accept-loss ") {

@@ -7,7 +7,7 @@ use clap::Args;
 use kvdb::DatabaseName;
 use kvdb::internal::{IndexedDirectory, indexed_directories};
 use kvdb::store::RocksStore;
-use kvdb_client::api::{Comparison, Verified};
+use kvdb_client::api::{Comparison, Repaired, Verified};
 use kvdb_client::{ClientError, Database, Lines, Method, encode};
 
 use super::failure::Failure;
@@ -146,19 +146,11 @@ fn repair(args: &VerifyArgs) -> Result<(), Failure> {
     };
     let database = args.server.work_client()?.database(name);
     let Some(from) = &args.from else {
-        let done = database.begin_anew()?;
-        note(format!(
-            "unless a peer has the database, run `kvdb import {} --db {name}` on the node's machine",
-            quote(&done.saved_to)
-        ));
-        return print(format!(
-            "database {name} begun anew; the readable values of {} keys were saved to {}",
-            done.saved_keys, done.saved_to
-        ));
+        return report_emptied(name, &database.begin_anew()?);
     };
     let done = database.repair(from, args.lose)?;
     let state = match done.begun_anew {
-        Some(_) => "begun anew, and is coming",
+        Some(_) => "was emptied, and is being refilled",
         None => "repaired",
     };
     print(format!(
@@ -172,6 +164,29 @@ fn repair(args: &VerifyArgs) -> Result<(), Failure> {
         );
     }
     Ok(())
+}
+
+/// Reports a repair without a peer.
+fn report_emptied(name: &DatabaseName, done: &Repaired) -> Result<(), Failure> {
+    let lost = done.unreadable.values;
+    if lost > 0 {
+        note(format!(
+            "{lost} values were unreadable, and are not in the file"
+        ));
+    }
+    note(
+        "if a peer has the database, start that peer, which refills it; an import before that would undo its later deletes and edits",
+    );
+    if done.saved_keys > 0 {
+        note(format!(
+            "otherwise run `kvdb import {} --db {name}` on the node's machine",
+            quote(&done.saved_to)
+        ));
+    }
+    print(format!(
+        "database {name} was emptied; {} keys were saved to {}",
+        done.saved_keys, done.saved_to
+    ))
 }
 
 /// The directories besides `home`. A copy has none, because its index names those of the original.

@@ -280,7 +280,7 @@ impl Shards {
                 };
                 if let Some(cause) = shard.damage(&record.id).or_else(unreadable_state) {
                     sample.findings.add(Reason::DatabaseUnavailable, || {
-                        let message = format!("cannot open database {name}: {cause}; replace it with `kvdb verify --db {name} --from PEER --repair --lose`, and omit `--from PEER` if no peer has it");
+                        let message = format!("cannot open database {name}: {cause}; replace it with `kvdb verify --db {name} --from PEER --repair --lose`, and omit `--from PEER` if no peer has it; that erases its trash, if it has one");
                         (Subject::database(&name), message)
                     });
                 } else if let Some(cause) = corrupt.get(&record.id) {
