@@ -400,6 +400,24 @@ fn touch_is_undone_but_an_expiring_value_never_returns() {
 }
 
 #[test]
+fn deletion_of_several_entities_is_undone_as_one_change() {
+    let [node] = peers();
+    run(&node, "db create notes --partitions 2 --partition-depth 2");
+    write(&node, &values(6), 1);
+    run(&node, "rm -r /n");
+    let listed = run(&node, "trash /n");
+    let changes: BTreeSet<_> = listed
+        .lines()
+        .map(|it| it.split('\t').nth(5).unwrap())
+        .collect();
+    assert!(changes.len() <= 2, "{changes:?}");
+    for change in changes {
+        run(&node, &format!("undo -r /n --change {change}"));
+    }
+    assert_eq!(read(&node), values(6));
+}
+
+#[test]
 fn reader_lists_its_trash_but_cannot_undo() {
     let [writer, reader] = peers();
     let ticket = run(&writer, "share notes --read-only");

@@ -2,7 +2,7 @@
 //!
 //! **The rule.** An undo puts a value back if its key is absent, or with `overwrite` if the key still has the winner that the undo has
 //! read. It skips every other key, and deletes none. The front end sends the puts through its ordinary write path.
-//! In the undo of one change, the puts of a page are one batch, so that no reader sees a part of what a batch removed.
+//! In the undo of one change, the puts of a page, or of an entity in it, are one batch, so that no reader sees a part of what a batch removed.
 //!
 //! Before its first write, an undo plans all its pages once, to protect the values that it needs and to measure those that it replaces.
 
@@ -18,6 +18,7 @@ use super::file::{FileUndo, split_off_file};
 use super::{SkipReason, Undo, Undone};
 use crate::handle::trash::MAX_TRASH_PAGE;
 use crate::handle::{CallError, Handle};
+use crate::parts::Parts;
 use crate::{WriteOptions, new_request};
 
 /// One page of an undo, before its writes. Keep it until those have ended.
@@ -43,6 +44,7 @@ impl UndoPage {
     /// Reads the current value of each key, and so blocks.
     fn plan(
         copy: &Database,
+        parts: &Parts,
         values: UndoValues,
         undo: &Undo,
         choice: UndoChoice,
@@ -74,19 +76,22 @@ impl UndoPage {
                             put.if_match(winner.dot).seen([winner.dot])
                         }
                     };
-                    page.add(chosen, put, undo);
+                    page.add(chosen, put, undo, parts);
                 }
             }
         }
         Ok(page)
     }
 
-    fn add(&mut self, chosen: TrashedValue, put: Op, undo: &Undo) {
+    fn add(&mut self, chosen: TrashedValue, put: Op, undo: &Undo, parts: &Parts) {
         self.plan.restore(&chosen);
         if undo.is_dry_run {
             self.undone.would_restore.push(chosen.into());
         } else if undo.change.is_some()
             && let Some(keys) = self.keys.last_mut()
+            && parts
+                .of_keys(keys.last().into_iter().chain([&chosen.key]))
+                .is_ok()
             && let Some(batch) = self.puts.pop()
         {
             keys.push(chosen.key);
@@ -203,7 +208,8 @@ impl Handle<'_> {
             }
             let options = undo.clone();
             let reader = copy.clone();
-            let plan = move || UndoPage::plan(&reader, values, &options, choice);
+            let layout = parts.clone();
+            let plan = move || UndoPage::plan(&reader, &layout, values, &options, choice);
             let planned = kvdb::task::spawn_blocking(plan).await;
             let mut page = planned.map_err(|_| ReadError::Closed)??;
             if let Some(file) = file {
