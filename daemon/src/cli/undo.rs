@@ -93,7 +93,7 @@ impl Warnings {
             );
         } else if self.is_incomplete {
             note(
-                "warning: the undo may be incomplete, or have older values: within that time, this node has subscribed, caught up by a snapshot or been restored, or its trash has dropped values; compare with `kvdb trash` on a peer that was online, or with a backup",
+                "warning: the undo may be incomplete, or have older values: within that time, this node has subscribed, caught up by a snapshot or been restored, its trash has dropped values, or a key's last value had an expiry; compare with `kvdb trash` on a peer that was online, or with a backup",
             );
         }
         if self.keys_with_other_values > 0 {

@@ -417,6 +417,30 @@ fn deletion_of_several_entities_is_undone_as_one_change() {
     assert_eq!(read(&node), values(6));
 }
 
+/// The notes of a command that succeeds.
+fn notes_of(node: &Node, line: &str) -> String {
+    let words: Vec<_> = line.split(' ').chain(["--db", "notes"]).collect();
+    let done = node.client(&words);
+    assert!(done.status.success(), "{done:?}");
+    String::from_utf8(done.stderr).unwrap()
+}
+
+#[test]
+fn undo_warns_if_a_keys_last_value_had_an_expiry() {
+    let [node] = peers();
+    for line in [
+        "db create notes",
+        "put /k old",
+        "put /k last --ttl 1h",
+        "rm /k",
+    ] {
+        run(&node, line);
+    }
+    assert!(notes_of(&node, "undo /k").contains("had an expiry"));
+    run(&node, "rm /k");
+    assert_eq!(notes_of(&node, "undo /k"), "");
+}
+
 #[test]
 fn reader_lists_its_trash_but_cannot_undo() {
     let [writer, reader] = peers();

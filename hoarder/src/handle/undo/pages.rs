@@ -63,6 +63,10 @@ impl UndoPage {
                 stamp: winner.stamp,
                 is_equal: winner.value == value && winner.expiry.is_none(),
             });
+            // The trash lacks the value that replaced this one, for example because it had an expiry.
+            page.undone.incomplete |= winner.is_none()
+                && chosen.kind == LossKind::Replaced
+                && matches!(choice, UndoChoice::Last | UndoChoice::LastSince(_));
             match choice.step(&chosen, current, undo.overwrite) {
                 UndoStep::Keep => page.undone.unchanged += 1,
                 UndoStep::HasValue => page.undone.skip(key, SkipReason::HasValue),
@@ -220,7 +224,7 @@ impl Handle<'_> {
             }
             let is_prefix = matches!(undo.selection, Selection::Prefix(_));
             page.next = page.next.filter(|_| is_prefix);
-            page.undone.incomplete = is_incomplete;
+            page.undone.incomplete |= is_incomplete;
             page.copy = Some(copy);
             return Ok(page);
         }
