@@ -163,6 +163,12 @@ pub(super) fn undo(args: &UndoArgs) -> Result<(), Failure> {
         preview.flush()?;
     }
     warnings.print(args);
+    if args.overwrite && args.since.is_some() && counts.unchanged > 0 {
+        note(format!(
+            "the last value from before --since is already in place for {}; if the mistake is older, as on a device that was off, pass an earlier time; `kvdb trash` shows when each value was written",
+            keys(counts.unchanged)
+        ));
+    }
     if args.json {
         print_json(&counts)?;
     }

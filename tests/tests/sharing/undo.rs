@@ -442,6 +442,20 @@ fn undo_warns_if_a_keys_last_value_had_an_expiry() {
 }
 
 #[test]
+fn undo_advises_an_earlier_time_if_the_mistake_arrived_late() {
+    let [a, mut b] = peers();
+    subscribe(&b, &run(&a, "share notes"));
+    run(&a, "put /k good --require 2 --deadline 1m");
+    b.stop();
+    run(&a, "put /k bad");
+    let since = now(&a);
+    start(&mut b);
+    run(&a, "wait --wait 1m");
+    let line = format!("undo /k --overwrite --since {since}");
+    assert!(notes_of(&b, &line).contains("pass an earlier time"));
+}
+
+#[test]
 fn reader_lists_its_trash_but_cannot_undo() {
     let [writer, reader] = peers();
     let ticket = run(&writer, "share notes --read-only");
