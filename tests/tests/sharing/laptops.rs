@@ -117,6 +117,24 @@ fn prefer_is_confirmed_by_a_running_writer_and_waits_for_no_other_peer() {
 }
 
 #[test]
+fn repeated_import_succeeds_only_once_its_values_are_confirmed() {
+    let [a, mut b] = peers();
+    subscribe(&b, &run(&a, "share notes"));
+    run(&a, "put /k saved");
+    let file = a.path("export.ndjson");
+    fs::write(&file, run(&a, "export")).unwrap();
+    run(&a, "rm /k --require 2 --deadline 1m");
+    b.stop();
+    let import = format!("import {} --require 2 --deadline", file.display());
+    for _ in 0..2 {
+        assert_eq!(attempt(&a, &format!("{import} 300ms")).0, 4);
+    }
+    start(&mut b);
+    run(&a, &format!("{import} 1m"));
+    assert_eq!(run(&b, "get /k"), "saved");
+}
+
+#[test]
 fn wait_needs_another_writer_or_else_the_connected_readers() {
     let [a, mut writer, reader] = peers();
     let ticket = run(&a, "share notes");

@@ -45,6 +45,14 @@ struct Pending {
     ops: Vec<BatchOp>,
 }
 
+/// The entries of a batch that are not skipped.
+#[derive(Default)]
+struct Compared {
+    absent: Vec<Pending>,
+    /// The keys that already have their saved values.
+    unchanged: Vec<Key>,
+}
+
 pub(super) struct Writer<'a> {
     database: Database,
     options: WriteOptions,
@@ -104,12 +112,12 @@ impl<'a> Writer<'a> {
     pub(super) fn flush(&mut self) -> Result<(), Failure> {
         let pending = std::mem::take(&mut self.pending);
         self.bytes = 0;
-        let pending = self.without_existing(pending)?;
-        let count = pending.len();
-        let last = pending.last().map(|it| it.entry.key.clone());
+        let Compared { absent, unchanged } = self.compare(pending)?;
+        let count = absent.len();
+        let last = absent.last().map(|it| it.entry.key.clone());
         // The first batch has one value of each key. Each later one adds a sibling to some of them.
         let mut batches = Vec::new();
-        for Pending { entry, ops } in pending {
+        for Pending { entry, ops } in absent {
             batches.resize_with(batches.len().max(ops.len()), BatchRequest::default);
             for (round, (batch, op)) in batches.iter_mut().zip(ops).enumerate() {
                 // A value that was written since the comparison stays, as a sibling.
@@ -119,7 +127,9 @@ impl<'a> Writer<'a> {
             }
         }
         batches.iter().try_for_each(|batch| self.send(batch))?;
+        self.confirm(&unchanged)?;
         self.outcomes.imported += count;
+        self.outcomes.unchanged += unchanged.len();
         if last.is_some() {
             self.outcomes.last_imported = last;
         }
@@ -131,26 +141,42 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Removes and counts the entries whose keys keep their values.
-    fn without_existing(&mut self, pending: Vec<Pending>) -> Result<Vec<Pending>, Failure> {
+    /// Sorts out the entries whose keys keep their values, and counts the skipped ones.
+    fn compare(&mut self, pending: Vec<Pending>) -> Result<Compared, Failure> {
+        let mut compared = Compared::default();
         let is_saved = pending.iter().any(|it| it.entry.is_saved);
         let (true, Existing::Keep { read, on_skip }) = (is_saved, &self.existing) else {
-            return Ok(pending);
+            compared.absent = pending;
+            return Ok(compared);
         };
         let entries: Vec<_> = pending.iter().map(|it| &it.entry).collect();
         let found = compare(&self.database, &entries, read)?;
-        let mut absent = Vec::new();
         for (item, current) in pending.into_iter().zip(found) {
             match current {
-                Current::Absent => absent.push(item),
-                Current::Same => self.outcomes.unchanged += 1,
+                Current::Absent => compared.absent.push(item),
+                Current::Same => compared.unchanged.push(item.entry.key),
                 Current::Different => {
                     self.outcomes.skipped += 1;
                     on_skip(&item.entry.key);
                 }
             }
         }
-        Ok(absent)
+        Ok(compared)
+    }
+
+    /// Waits until these keys' values are as durable as a write, since they may come from an import that timed out. A delete that has
+    /// seen no value changes nothing, but waits like any write.
+    fn confirm(&self, keys: &[Key]) -> Result<(), Failure> {
+        if keys.is_empty() {
+            return Ok(());
+        }
+        let unchanging = |key: &Key| BatchOp {
+            delete: Some(key.to_string()),
+            seen: Some(Vec::new()),
+            ..BatchOp::default()
+        };
+        let ops: Vec<_> = keys.iter().map(unchanging).collect();
+        self.send(&ops.into())
     }
 
     /// A partitioned database refuses an atomic batch that spans entities, so that batch and all later ones are split. Splitting
