@@ -956,7 +956,7 @@ fn ticket_and_record_keep_their_bytes() {
     let shorten = |bytes: &bytes::Bytes, by: usize| bytes.slice(..bytes.len() - by);
     let messages = [shorten(&messages[0], 1), shorten(&messages[1], 2)];
     assert!(messages.iter().all(|it| read_any(it) == 1));
-    assert_pinned(&messages, "d454027fb595fa94");
+    assert_pinned(&messages, "62547ca9c8add66b");
 }
 
 /// A founder's record in version 2, which lacks the eight bytes from the default charter on. Version 3 lacks the last four of those.

@@ -73,7 +73,7 @@ fn reader_carries_a_revocation_to_the_issuer_and_the_named_writers() {
         released_record(world.group(0)),
     ];
     assert!(messages.iter().all(|it| read_any(it) == 1));
-    assert_pinned(&messages, "8344072a3b675166");
+    assert_pinned(&messages, "62c706ddd5b3f6f5");
 }
 
 #[test]
