@@ -1,7 +1,7 @@
 //! Tracks whether a subscriber has had a first copy since it was admitted, or returned.
 //!
 //! **The rule.** It has had one once its number of other nodes' blocks has changed, and is not 0. Until then, it wants no block if it lacked
-//! some of its admitter's, and otherwise only those that were written after its admission, by its admitter's clock.
+//! some of its admitter's, and otherwise only those that were written after it joined, both by its own clock and by its admitter's.
 
 use kvdb_proto::PeerId;
 use kvdb_proto::internal::WantedBlocks;

@@ -318,7 +318,7 @@ impl TicketIssuer<'_> {
             self.grant(peer, right, host)?;
         }
         self.0.refresh(host);
-        // The node dates its admission by this declaration, because its own clock may be wrong.
+        // The node also dates its admission by this declaration, because its own clock may be slow.
         let record = &mut self.0.record;
         record.roster.renew_declaration(&record.id, self.0.me, host);
         let accepted = copy.accepted(self.0.roster(), host.peers);

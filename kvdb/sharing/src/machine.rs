@@ -166,7 +166,9 @@ impl Group {
         if is_new_admission || group.wanted == WantedBlocks::None {
             let has_target = |copy: &LocalCopy| copy.merged.dominates(group.target());
             group.wanted = if host.copy.is_some_and(has_target) {
-                WantedBlocks::Since(WallTime(roster.declared_at(&by).unwrap_or(host.now_ms)))
+                // Either clock may be slow, and an enclosed admission may be old.
+                let admitted_at = roster.declared_at(&by).unwrap_or(0);
+                WantedBlocks::Since(WallTime(admitted_at.max(host.now_ms)))
             } else {
                 WantedBlocks::None
             };

@@ -179,15 +179,14 @@ fn node_that_joins_an_empty_group_wants_later_blocks_until_it_has_one() {
 }
 
 #[test]
-fn node_dates_its_admission_by_its_admitters_clock() {
-    let mut world = World::new(0);
-    world.now = Duration::from_secs(100);
-    let ticket = world.issue_to(0, 1, Right::Read).unwrap();
-    world.now = Duration::from_secs(70);
-    world.redeem(1, &ticket).unwrap();
-    let admitted_at = crdt::WallTime(100_000);
-    assert_eq!(
-        world.group(1).wanted_blocks(),
-        WantedBlocks::Since(admitted_at)
-    );
+fn node_dates_its_admission_by_the_later_of_both_clocks() {
+    for (joined_at, expected) in [(70, 100_000), (130, 130_000)] {
+        let mut world = World::new(0);
+        world.now = Duration::from_secs(100);
+        let ticket = world.issue_to(0, 1, Right::Read).unwrap();
+        world.now = Duration::from_secs(joined_at);
+        world.redeem(1, &ticket).unwrap();
+        let expected = WantedBlocks::Since(crdt::WallTime(expected));
+        assert_eq!(world.group(1).wanted_blocks(), expected);
+    }
 }
