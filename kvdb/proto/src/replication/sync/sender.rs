@@ -1,6 +1,6 @@
 //! The sending half of a session: selects the blocks that the peer lacks.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use crdt::internal::ProposedBlocks;
@@ -150,12 +150,18 @@ impl Sender {
         self.unreadable.iter().chain(self.first_copy.awaited())
     }
 
-    /// Whether the peer lacks a queued block that was written before this time.
-    pub(super) fn has_queued_before(&self, time: WallTime) -> bool {
-        let mut missing = self.queue.iter().filter(|it| !self.assumed.covers(&it.dot));
-        missing.any(|queued| {
+    /// Runs after a log read. Whether the peer may lack a block that was written before this time. A writer's stamps rise, so the
+    /// answer is known if the read has the first missing block of each writer.
+    pub(super) fn may_lack_block_before(&self, time: WallTime, local: &Local) -> bool {
+        let missing = || self.queue.iter().filter(|it| !self.assumed.covers(&it.dot));
+        let is_earlier = |queued: &QueuedBlock| {
             Block::from_store(queued.bytes.clone()).is_ok_and(|it| it.stamp().unix_ms() < time.0)
-        })
+        };
+        let read: BTreeSet<ReplicaId> = missing().map(|it| it.dot.replica).collect();
+        let lacked = local.vv().beyond(&self.assumed);
+        let is_partial = !read.is_empty() && self.left_over.is_some();
+        missing().any(is_earlier)
+            || (is_partial && lacked.iter().any(|(writer, _)| !read.contains(&writer)))
     }
 
     fn is_newcomer(&self) -> bool {
