@@ -194,7 +194,9 @@ fn follow_advice(node: &mut Node) {
                 (!followed.contains(&message)).then_some(message)
             })
         });
-        if let Some(command) = advised(&advice, "replace it with `kvdb ") {
+        if !advice.contains("restart")
+            && let Some(command) = advised(&advice, "replace it with `kvdb ")
+        {
             assert!(advice.contains("omit `--from PEER` if no peer"), "{advice}");
             let command = command.replace(" --from PEER", "");
             let output = node.client(&command.split(' ').collect::<Vec<_>>());
@@ -236,6 +238,29 @@ fn one_flipped_bit_costs_no_value_even_without_a_history() {
         follow_advice(&mut node);
         assert_eq!(readable(&node).len() as u64, KEYS, "{block:?}");
         assert!(!node.path("data/salvage").exists(), "{block:?}");
+    }
+}
+
+#[test]
+fn one_flipped_bit_in_the_state_or_in_a_blob_file_costs_no_value() {
+    let original = compacted();
+    for has_blob in [false, true] {
+        let mut node = copy_of(&original);
+        if has_blob {
+            let files = fs::read_dir(node.path("data/store")).unwrap();
+            let mut files = files.map(|it| it.unwrap().path());
+            let blob = files.find(|path| path.extension().is_some_and(|it| it == "blob"));
+            let blob = blob.unwrap();
+            let mut bytes = fs::read(&blob).unwrap();
+            *bytes.iter_mut().nth_back(31).unwrap() ^= 1;
+            fs::write(blob, bytes).unwrap();
+        } else {
+            Block::Data.flip(tables(&node, "state").last().unwrap(), 1);
+        }
+        node.start();
+        follow_advice(&mut node);
+        assert_eq!(readable(&node).len() as u64, KEYS);
+        assert!(!node.path("data/salvage").exists());
     }
 }
 

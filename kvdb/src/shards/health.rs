@@ -280,7 +280,11 @@ impl Shards {
                 };
                 if let Some(cause) = shard.damage(&record.id).or_else(unreadable_state) {
                     sample.findings.add(Reason::DatabaseUnavailable, || {
-                        let message = format!("cannot open database {name}: {cause}; replace it with `kvdb verify --db {name} --from PEER --repair --lose`, and omit `--from PEER` if no peer has it; that erases its trash, if it has one");
+                        let number = shard.read(RocksStore::loss_number).ok();
+                        let rebuild = number.filter(|_| cause.contains("Corruption")).map_or_default(|number| {
+                            format!("stop the node, copy its data directory, and restart with `--store-accept-loss {number}`, which may recover it; otherwise ")
+                        });
+                        let message = format!("cannot open database {name}: {cause}; {rebuild}replace it with `kvdb verify --db {name} --from PEER --repair --lose`, and omit `--from PEER` if no peer has it; that erases its trash, if it has one");
                         (Subject::database(&name), message)
                     });
                 } else if let Some(cause) = corrupt.get(&record.id) {

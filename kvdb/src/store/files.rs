@@ -16,7 +16,7 @@ use super::{StoreError, StoreOptions};
 
 /// The combined size of a blob file's header and footer.
 const BLOB_FRAME_BYTES: u64 = 30 + 32;
-/// Ends the correction of a table on a disk that does not keep the corrected bytes.
+/// Ends the correction of a file on a disk that does not keep the corrected bytes.
 const MAX_CORRECTIONS: u32 = 100;
 
 /// The files with this extension, by number.
@@ -77,14 +77,15 @@ pub(super) fn check_table(path: &Path, blocks: Blocks) -> Result<(), FileFault> 
     checksums::check_table(len, &read_at, blocks)
 }
 
-/// Corrects the blocks of a table in which one bit has flipped, up to the first other corruption. Returns their number. Blocks the thread.
-pub(super) fn correct_table(path: &Path) -> io::Result<u32> {
+/// Corrects the parts of a table or blob file in which one bit has flipped, up to the first other corruption. Returns their number. Blocks the thread.
+pub(super) fn correct_file(path: &Path) -> io::Result<u32> {
+    let name = path.to_string_lossy();
     let file = fs::File::options().read(true).write(true).open(path)?;
     let len = file.metadata()?.len();
     let read_at = |offset, into: &mut [u8]| file.read_exact_at(into, offset).map_err(unreadable);
     let mut count = 0;
     while count < MAX_CORRECTIONS
-        && let Some(correction) = checksums::find_correction(len, &read_at)
+        && let Some(correction) = checksums::find_correction(&name, len, &read_at)
     {
         file.write_all_at(&[correction.byte], correction.offset)?;
         sync_file(&file)?;

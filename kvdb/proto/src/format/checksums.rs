@@ -1,4 +1,4 @@
-//! Checks one table or blob file against the checksums that RocksDB has written into it, and finds a flipped bit in a table by them.
+//! Checks one table or blob file against the checksums that RocksDB has written into it, and finds a flipped bit by them.
 //!
 //! The bindings cannot verify a single file, and a scan of a store reads neither only its new files nor all of their bytes. Every length
 //! and offset is used only after its own checksum has matched. A file with a layout that this store does not write is not called corrupt.
@@ -148,26 +148,59 @@ fn check_blobs(file: Reader<'_>) -> Result<(), FileFault> {
     while offset + (BLOB_FOOTER_BYTES as u64) < file.len {
         offset = check_record(file, offset)?;
     }
-    let footer: [u8; BLOB_FOOTER_BYTES] = file.array(offset)?;
+    ensure(is_blob_footer(&file.array(offset)?), offset)
+}
+
+fn is_blob_footer(footer: &[u8; BLOB_FOOTER_BYTES]) -> bool {
     let (fields, mut stored) = footer.split_at(BLOB_FOOTER_BYTES - 4);
-    ensure(mask(crc32c::crc32c(fields)) == stored.get_u32_le(), offset)
+    mask(crc32c::crc32c(fields)) == stored.get_u32_le()
+}
+
+/// The length of a record's key and value; `None` if its header is corrupt.
+fn body_len(header: &[u8; RECORD_HEADER_BYTES]) -> Option<u64> {
+    let (mut fields, mut stored) = header.split_at(RECORD_HEADER_BYTES - 8);
+    let is_intact = mask(crc32c::crc32c(fields)) == stored.get_u32_le();
+    let key_len = fields.get_u64_le();
+    let value_len = fields.get_u64_le();
+    is_intact.then(|| key_len.saturating_add(value_len))
 }
 
 /// Returns the offset after the record.
 fn check_record(file: Reader<'_>, offset: u64) -> Result<u64, FileFault> {
     let header: [u8; RECORD_HEADER_BYTES] = file.array(offset)?;
-    let (mut fields, mut stored) = header.split_at(RECORD_HEADER_BYTES - 8);
-    ensure(mask(crc32c::crc32c(fields)) == stored.get_u32_le(), offset)?;
-    let key_len = fields.get_u64_le();
-    let value_len = fields.get_u64_le();
     let body = Extent {
         offset: offset + RECORD_HEADER_BYTES as u64,
-        len: key_len.saturating_add(value_len),
+        len: body_len(&header).ok_or(FileFault::Corrupt(offset))?,
     };
     let mut crc = 0;
     file.stream(body, |piece| crc = crc32c::crc32c_append(crc, piece))?;
-    ensure(mask(crc) == stored.get_u32_le(), offset)?;
+    ensure(header.ends_with(&mask(crc).to_le_bytes()), offset)?;
     Ok(body.end())
+}
+
+fn correct_blobs(file: Reader<'_>) -> Option<Correction> {
+    let header: [u8; BLOB_HEADER.len()] = file.array(0).ok()?;
+    if header != BLOB_HEADER {
+        return try_each_bit(header, 0, |bytes| *bytes == BLOB_HEADER);
+    }
+    let Err(FileFault::Corrupt(offset)) = check_blobs(file) else {
+        return None;
+    };
+    if offset + BLOB_FOOTER_BYTES as u64 >= file.len {
+        return try_each_bit(file.array(offset).ok()?, offset, is_blob_footer);
+    }
+    let header = file.array(offset).ok()?;
+    let Some(len) = body_len(&header) else {
+        return try_each_bit(header, offset, |bytes| body_len(bytes).is_some());
+    };
+    // The body's checksum directly precedes it.
+    let start = offset + RECORD_HEADER_BYTES as u64 - 4;
+    let mut stored = vec![0; 4 + searched_len(len)?];
+    file.read(start, &mut stored).ok()?;
+    try_each_bit(stored, start, |bytes| {
+        let parts = bytes.split_first_chunk();
+        parts.is_some_and(|(crc, body)| u32::from_le_bytes(*crc) == mask(crc32c::crc32c(body)))
+    })
 }
 
 /// The form in which RocksDB stores a CRC.
@@ -184,16 +217,29 @@ fn check_blocks(file: Reader<'_>, blocks: Blocks) -> Result<(), FileFault> {
 /// A byte with which a corrupt block matches its checksum again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Correction {
-    /// Its offset in the table.
+    /// Its offset in the file.
     pub offset: u64,
     /// Its right value.
     pub byte: u8,
 }
 
-/// Corrects the first corrupt block or footer of a table, if only one of its bits has flipped.
-pub fn find_correction(len: u64, read_at: &ReadAt<'_>) -> Option<Correction> {
+/// Corrects the first corrupt block, record, header or footer of a table or blob file, if only one of its bits has flipped.
+pub fn find_correction(name: &str, len: u64, read_at: &ReadAt<'_>) -> Option<Correction> {
     let file = Reader { read_at, len };
-    let offset = len.saturating_sub(TABLE_FOOTER_BYTES as u64);
+    match name.rsplit_once('.')? {
+        (_, "blob") => correct_blobs(file),
+        (_, "sst") => correct_table(file),
+        _ => None,
+    }
+}
+
+fn searched_len(len: u64) -> Option<usize> {
+    let len = usize::try_from(len).ok();
+    len.filter(|len| *len <= MAX_SEARCHED_BYTES)
+}
+
+fn correct_table(file: Reader<'_>) -> Option<Correction> {
+    let offset = file.len.saturating_sub(TABLE_FOOTER_BYTES as u64);
     let stored: [u8; TABLE_FOOTER_BYTES] = file.array(offset).ok()?;
     let Ok(footer) = Footer::parse(&stored, offset) else {
         return try_each_bit(stored, offset, |bytes| Footer::parse(bytes, offset).is_ok());
@@ -201,9 +247,7 @@ pub fn find_correction(len: u64, read_at: &ReadAt<'_>) -> Option<Correction> {
     let mut table = Table::new(file, footer.salt, Blocks::All);
     table.check_index(footer.metaindex, IndexKind::Meta).err()?;
     let block = table.mismatched?;
-    let len = usize::try_from(block.len).ok();
-    let len = len.filter(|len| *len <= MAX_SEARCHED_BYTES)?;
-    let mut stored = vec![0; len + BLOCK_TRAILER_BYTES];
+    let mut stored = vec![0; searched_len(block.len)? + BLOCK_TRAILER_BYTES];
     file.read(block.offset, &mut stored).ok()?;
     try_each_bit(stored, block.offset, |bytes| {
         bytes.split_last_chunk().is_some_and(|(contents, trailer)| {
@@ -428,8 +472,9 @@ pub fn check_any(data: &[u8]) -> bool {
         into.copy_from_slice(data.get(start..start + into.len()).unwrap());
         Ok(())
     };
-    if let Some(correction) = find_correction(data.len() as u64, &read_at) {
-        assert!(correction.offset < data.len() as u64);
+    for name in ["1.sst", "1.blob"] {
+        let found = find_correction(name, data.len() as u64, &read_at);
+        assert!(found.is_none_or(|it| it.offset < data.len() as u64));
     }
     let passes = |name: &&str| check(name, data.len() as u64, &read_at).is_ok();
     ["1.sst", "1.blob"].iter().any(passes)
@@ -453,20 +498,21 @@ mod tests {
     }
 
     #[test]
-    fn one_flipped_bit_is_corrected_anywhere_in_a_table_but_two_are_not() {
-        let mut tables = corpus("table");
-        tables.retain(|it| check_table(it.len() as u64, &reader(it), Blocks::All).is_ok());
-        let table = tables.iter().min_by_key(|it| it.len()).unwrap();
-        let len = table.len() as u64;
-        assert_eq!(find_correction(len, &reader(table)), None);
-        for (at, &byte) in table.iter().enumerate().step_by(5) {
-            let mut corrupt = table.to_vec();
-            corrupt[at] ^= 1 << (at % 8);
-            let offset = at as u64;
-            let found = find_correction(len, &reader(&corrupt));
-            assert_eq!(found, Some(Correction { offset, byte }));
-            corrupt[at] = byte ^ 3;
-            assert_eq!(find_correction(len, &reader(&corrupt)), None, "{at}");
+    fn one_flipped_bit_is_corrected_anywhere_in_a_file_but_two_are_not() {
+        for name in ["1.sst", "1.blob"] {
+            let mut files = corpus("table");
+            files.retain(|it| check(name, it.len() as u64, &reader(it)).is_ok());
+            let file = files.iter().min_by_key(|it| it.len()).unwrap();
+            let correct = |bytes: &[u8]| find_correction(name, bytes.len() as u64, &reader(bytes));
+            assert_eq!(correct(file), None);
+            for (at, &byte) in file.iter().enumerate().step_by(3) {
+                let mut corrupt = file.to_vec();
+                corrupt[at] ^= 1 << (at % 8);
+                let offset = at as u64;
+                assert_eq!(correct(&corrupt), Some(Correction { offset, byte }));
+                corrupt[at] = byte ^ 3;
+                assert_eq!(correct(&corrupt), None, "{at} of {name}");
+            }
         }
     }
 }

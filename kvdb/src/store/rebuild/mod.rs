@@ -108,16 +108,16 @@ impl Gap {
     }
 }
 
-/// Returns whether any bit of a corrupt table was corrected.
+/// Returns whether any bit of a table or blob file was corrected.
 fn correct(file: &Path) -> bool {
-    match files::correct_table(file) {
+    match files::correct_file(file) {
         Ok(0) => false,
         Ok(bits) => {
-            tracing::warn!(file = %file.display(), bits, "corrected flipped bits in a table; check the disk and the memory");
+            tracing::warn!(file = %file.display(), bits, "corrected flipped bits; check the disk and the memory");
             true
         }
         Err(error) => {
-            tracing::warn!(file = %file.display(), %error, "cannot correct a table");
+            tracing::warn!(file = %file.display(), %error, "cannot check a file for flipped bits");
             false
         }
     }
@@ -148,11 +148,13 @@ impl<'a> Rebuild<'a> {
         };
         recovery.check_log()?;
         let listing = files::open_to_list(path).map_err(damaged(path))?;
+        let live = files::live(&listing).map_err(damaged(path))?;
         let mut has_corrected = false;
+        for file in live.keys() {
+            has_corrected |= correct(file);
+        }
         let check = |table: Table| {
             let file = path.join(&table.name);
-            files::check_table(&file, Blocks::All).err()?;
-            has_corrected |= correct(&file);
             let fault = files::check_table(&file, Blocks::All).err()?;
             let opens = files::check_table(&file, Blocks::Essential).is_ok();
             Some(FaultyTable {
@@ -162,12 +164,10 @@ impl<'a> Rebuild<'a> {
             })
         };
         let tables = files::tables(&listing).map_err(damaged(path))?;
-        let live = files::live(&listing).map_err(damaged(path))?;
-        let faulty = tables.into_iter().filter_map(check).collect();
         Ok(Self {
             recovery,
             directory,
-            faulty,
+            faulty: tables.into_iter().filter_map(check).collect(),
             has_corrected,
             loss_number: loss_number(&listing).map_err(damaged(path))?,
             bytes: live.values().sum(),
