@@ -124,7 +124,7 @@ pub enum Damage {
     /// A record is unreadable; the rest of that part was not checked.
     #[error("{part} cannot be read further: {cause}")]
     Unreadable {
-        /// Catalogue, state, rows, log or trash.
+        /// For example the state, the rows or the log.
         part: &'static str,
         /// The store's error message, which identifies the record.
         cause: String,

@@ -229,7 +229,7 @@ impl RocksStore {
         self.rewrite_blobs()
     }
 
-    fn read_all(&self, family: Family, range: Range<Vec<u8>>) -> Result<(), StoreError> {
+    pub(super) fn read_all(&self, family: Family, range: Range<Vec<u8>>) -> Result<(), StoreError> {
         for record in self.0.inner.scan(family, range, |_, _| Ok(())) {
             record?;
             if self.is_stopping() {

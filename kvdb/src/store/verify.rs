@@ -1,10 +1,12 @@
 //! Verifies a database on disk.
 
 use crdt::{DatabaseId, Zip215};
+use kvdb_proto::format::layout::{Family, number_range};
 use kvdb_proto::internal::verify_reporting;
 use kvdb_proto::verify::{Damage, Verified};
 
 use super::corruption::Place;
+use super::removal::number_of;
 use super::{RocksStore, StoreError};
 
 impl RocksStore {
@@ -30,11 +32,21 @@ impl RocksStore {
             Ok(view) => {
                 let mut found =
                     verify_reporting(&view, database, &mut Zip215(rand::rng()), progress);
-                if let Err(error) = view.check_trash() {
-                    found.damages.push(Damage::Unreadable {
-                        part: "the trash",
-                        cause: error.to_string(),
-                    });
+                let read =
+                    |family| self.read_all(family, number_range(number_of(family, *view.numbers)));
+                for (part, result) in [
+                    ("the trash", view.check_trash()),
+                    ("the request ids", read(Family::Requests)),
+                    ("the ages of the request ids", read(Family::Ages)),
+                    ("the expiries", read(Family::Expiries)),
+                ] {
+                    let causes = result
+                        .err()
+                        .filter(StoreError::is_corruption)
+                        .map(|error| error.to_string());
+                    found
+                        .damages
+                        .extend(causes.map(|cause| Damage::Unreadable { part, cause }));
                 }
                 let place = Place::Copy(view.numbers.values);
                 // Each may name another table.

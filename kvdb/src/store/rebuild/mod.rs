@@ -344,7 +344,7 @@ fn complete_or_mark(store: &RocksStore, gaps: &[Gap]) -> Result<(), StoreError> 
                 restored => restored?,
             }
         }
-        // A verification does not cover these families.
+        // A verification cannot tell whether these families lack records.
         let is_unverifiable = |gap: &Gap| {
             matches!(
                 gap.family,
