@@ -121,8 +121,12 @@ fn repeated_import_succeeds_only_once_its_values_are_confirmed() {
     let [a, mut b] = peers();
     subscribe(&b, &run(&a, "share notes"));
     run(&a, "put /k saved");
+    let conflict = r#"{"key":"/c","siblings":[{"value":"won"},{"value":"lost"}]}"#;
+    let imported = output(&mut a.cli(&["import", "--db", "notes"]), conflict);
+    assert!(imported.status.success());
     let file = a.path("export.ndjson");
     fs::write(&file, run(&a, "export")).unwrap();
+    run(&a, "rm /c");
     run(&a, "rm /k --require 2 --deadline 1m");
     b.stop();
     let import = format!("import {} --require 2 --deadline", file.display());
@@ -132,6 +136,7 @@ fn repeated_import_succeeds_only_once_its_values_are_confirmed() {
     start(&mut b);
     run(&a, &format!("{import} 1m"));
     assert_eq!(run(&b, "get /k"), "saved");
+    assert_eq!(run(&b, "get /c"), "won");
 }
 
 #[test]

@@ -10,7 +10,7 @@ use kvdb_client::{ClientError, Database, Key, ReadOptions, WriteOptions, new_req
 use kvdb_import::{Entry, Value};
 
 use super::current::{Current, compare};
-use crate::cli::failure::Failure;
+use crate::cli::failure::{Exit, Failure};
 use crate::encoding::Encoding;
 use crate::limits::{IMPORT_ATTEMPTS, IMPORT_BATCH_BYTES, IMPORT_BATCH_OPS, IMPORT_PAUSE};
 use crate::problem::{Code, Outcome};
@@ -126,7 +126,16 @@ impl<'a> Writer<'a> {
                 batch.ops.push(BatchOp { seen, ..op });
             }
         }
-        batches.iter().try_for_each(|batch| self.send(batch))?;
+        let mut sent = Ok(());
+        for batch in &batches {
+            match self.send(batch) {
+                // Go on, or a key would keep only its losing value, which a repeated import skips.
+                Err(failure) if matches!(failure.exit, Exit::Unknown) => sent = Err(failure),
+                Err(failure) => return sent.and(Err(failure)),
+                Ok(()) => {}
+            }
+        }
+        sent?;
         self.confirm(&unchanged)?;
         self.outcomes.imported += count;
         self.outcomes.unchanged += unchanged.len();
