@@ -324,9 +324,8 @@ impl<'a> RocksView<'a> {
         skip: &dyn Fn(&Dot) -> bool,
     ) -> Result<LogChunk, StoreError> {
         let mut chunk = LogChunk {
-            blocks: Vec::new(),
             next: from,
-            end: false,
+            ..LogChunk::default()
         };
         let mut bytes = 0;
         let last = self.meta()?.revision;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use crdt::{Block, DatabaseId, Digest, Dot, ReplicaId, Staged, WriteRefusal};
+use crdt::{Block, DatabaseId, Digest, Dot, ReplicaId, Staged, WallTime, WriteRefusal};
 pub use kvdb_db::Written;
 use thiserror::Error;
 
@@ -210,4 +210,6 @@ pub struct LogChunk {
     pub next: u64,
     /// Whether the log ended at `next`.
     pub end: bool,
+    /// When the oldest of some blocks was written, if the read has asked for that.
+    pub oldest: Option<WallTime>,
 }

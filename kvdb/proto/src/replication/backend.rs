@@ -7,7 +7,7 @@ use crdt::limits::CHUNK_BYTES;
 use crdt::snapshot::{Piece, chunk_hash, read_piece, snapshot_head};
 use crdt::{
     Block, Cursor, DatabaseId, Dot, LogEntry, ReplicaState, SnapshotId, SnapshotWrite, Source,
-    Store, VersionVector, View,
+    Store, VersionVector, View, WallTime,
 };
 use thiserror::Error;
 
@@ -197,7 +197,7 @@ impl<S: Store> LogSource for PlainLog<'_, S> {
         let mut chunk = LogChunk {
             next: from,
             end: true,
-            blocks: Vec::new(),
+            ..LogChunk::default()
         };
         let mut bytes = 0;
         for entry in view.log(from) {
@@ -248,16 +248,39 @@ pub fn read<L: LogSource>(
     max_bytes: usize,
     skip: &VersionVector,
 ) -> Result<LogChunk, BackendError> {
+    let revisions = |dots: &[Dot]| -> Result<Vec<u64>, BackendError> {
+        let found = dots.iter().map(|dot| logs.revision_of(database, dot));
+        found.filter_map(Result::transpose).collect()
+    };
+    let mut oldest = None;
     let from = match from {
-        ReadFrom::Revision(revision) => *revision,
-        ReadFrom::Lowest(dots) => {
-            let mut lowest = None;
-            for dot in dots {
-                let revision = logs.revision_of(database, dot)?;
-                lowest = lowest.into_iter().chain(revision).min();
+        ReadFrom::Revision(revision) => Some(*revision),
+        ReadFrom::Lowest(dots) => revisions(dots)?.into_iter().min(),
+        ReadFrom::Dated(dots) => {
+            let revisions = revisions(dots)?;
+            for revision in &revisions {
+                let written = written_at(logs, database, *revision)?;
+                oldest = oldest.into_iter().chain(written).min();
             }
-            lowest.unwrap_or(1)
+            revisions.into_iter().min()
         }
     };
-    logs.read_log(database, from, max_bytes, &|dot| skip.covers(dot))
+    let chunk = logs.read_log(database, from.unwrap_or(1), max_bytes, &|dot| {
+        skip.covers(dot)
+    })?;
+    Ok(LogChunk { oldest, ..chunk })
+}
+
+/// When the block at a revision was written.
+fn written_at<L: LogSource>(
+    logs: &L,
+    database: &DatabaseId,
+    revision: u64,
+) -> Result<Option<WallTime>, BackendError> {
+    let mut chunk = logs.read_log(database, revision, 0, &|_| false)?;
+    let block = chunk
+        .blocks
+        .pop()
+        .and_then(|(_, _, bytes)| Block::from_store(bytes).ok());
+    Ok(block.map(|block| WallTime(block.stamp().unix_ms())))
 }

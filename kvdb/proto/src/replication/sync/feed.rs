@@ -11,6 +11,7 @@ use super::{
     Block, DatabaseId, Delivery, Dot, Duty, Frame, Local, LogChunk, Misbehaviour, Mutation, Output,
     PeerId, ReplicaId, Report, SessionId, SyncMachine, active,
 };
+use crate::access::groups::WantedBlocks;
 use crate::limits::replication::{
     BULK_FRAME_BYTES, MAX_CREDIT_DELAY, MAX_FRAME_ENTRIES, MAX_SYNC_DELAY, PEER_QUEUE_BYTES,
 };
@@ -115,10 +116,13 @@ impl SyncMachine {
             && !self.reads.values().any(|it| *it == replica)
         {
             self.reads.insert(id, replica);
+            let is_dated = matches!(session.wanted, WantedBlocks::Since(_));
             self.out.push(Output::ReadLog {
                 session: id,
                 database,
-                from: session.sender.start_read(self.locals.get(&database)),
+                from: session
+                    .sender
+                    .start_read(self.locals.get(&database), is_dated),
                 max_bytes: usize::try_from(bytes).unwrap_or(usize::MAX),
                 skip: session.sender.assumed.clone(),
             });

@@ -4,7 +4,7 @@
 //! any release fetches rows.
 //!
 //! A subscriber knows from its admission whether it is a newcomer, and then states that in each round. If it lacked nothing then, it is one only
-//! for a sender that may have older blocks for it. Any other peer is one if it lacks the
+//! for a sender that has older blocks for it. Any other peer is one if it lacks the
 //! [start](Local::shares_start) of this node's history, and was not known before that start. Fleet members hold everything, and are never
 //! newcomers.
 
@@ -71,12 +71,12 @@ impl SyncMachine {
         reads_wanted.then_some(group.wanted)
     }
 
-    /// Runs after a log read. Makes a peer a newcomer if it may lack a block from before it joined.
+    /// Runs after a log read. Makes a peer a newcomer if it lacks a block from before it joined.
     pub(super) fn withhold_earlier_blocks(&mut self, id: SessionId) {
         if let Some(session) = self.sessions.get_mut(&id)
             && let WantedBlocks::Since(time) = session.wanted
             && let Some(local) = self.locals.get(&session.database)
-            && session.sender.may_lack_block_before(time, local)
+            && session.sender.lacks_block_before(time)
             && !Flaw::FirstCopyIsBlocks.is_active()
         {
             let sender = &mut session.sender;

@@ -137,6 +137,8 @@ pub enum ReadFrom {
     Revision(u64),
     /// At the lowest revision of these blocks.
     Lowest(Vec<Dot>),
+    /// As `Lowest`, and also finds when the [oldest](LogChunk::oldest) of these blocks was written.
+    Dated(Vec<Dot>),
 }
 
 /// An action for the driver.

@@ -1,6 +1,6 @@
 //! The sending half of a session: selects the blocks that the peer lacks.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 
 use bytes::Bytes;
 use crdt::internal::ProposedBlocks;
@@ -59,6 +59,8 @@ pub(super) struct Sender {
     read: LogRead,
     /// The revision of the block that did not fit into the last read.
     left_over: Option<u64>,
+    /// When the oldest block that the peer lacks was written, if the last read has found that out.
+    oldest_missing: Option<WallTime>,
     /// When the log was last scanned for a peer below the floor.
     below_floor_read_at: Option<Moment>,
     offer: Offer,
@@ -150,18 +152,13 @@ impl Sender {
         self.unreadable.iter().chain(self.first_copy.awaited())
     }
 
-    /// Runs after a log read. Whether the peer may lack a block that was written before this time. A writer's stamps rise, so the
-    /// answer is known if the read has the first missing block of each writer.
-    pub(super) fn may_lack_block_before(&self, time: WallTime, local: &Local) -> bool {
-        let missing = || self.queue.iter().filter(|it| !self.assumed.covers(&it.dot));
+    /// Runs after a log read. Whether the peer lacks a block that was written before this time.
+    pub(super) fn lacks_block_before(&self, time: WallTime) -> bool {
+        let mut missing = self.queue.iter().filter(|it| !self.assumed.covers(&it.dot));
         let is_earlier = |queued: &QueuedBlock| {
             Block::from_store(queued.bytes.clone()).is_ok_and(|it| it.stamp().unix_ms() < time.0)
         };
-        let read: BTreeSet<ReplicaId> = missing().map(|it| it.dot.replica).collect();
-        let lacked = local.vv().beyond(&self.assumed);
-        let is_partial = !read.is_empty() && self.left_over.is_some();
-        missing().any(is_earlier)
-            || (is_partial && lacked.iter().any(|(writer, _)| !read.contains(&writer)))
+        self.oldest_missing.is_some_and(|oldest| oldest < time) || missing.any(is_earlier)
     }
 
     fn is_newcomer(&self) -> bool {
@@ -490,9 +487,17 @@ impl Sender {
         self.window.refill().filter(|_| lacks_blocks)
     }
 
-    pub(super) fn start_read(&mut self, local: Option<&Local>) -> ReadFrom {
+    /// With `is_dated`, a read from the start also dates the missing blocks. A writer's stamps rise, so the first of each is enough.
+    pub(super) fn start_read(&mut self, local: Option<&Local>, is_dated: bool) -> ReadFrom {
         self.read = LogRead::Running;
+        self.oldest_missing = None;
         match self.cursor {
+            LogCursor::FirstMissing if is_dated => {
+                let missing = local
+                    .into_iter()
+                    .flat_map(|local| first_missing(local, &self.assumed));
+                ReadFrom::Dated(missing.collect())
+            }
             LogCursor::At(revision) | LogCursor::End(revision) => ReadFrom::Revision(revision),
             LogCursor::FirstMissing => read_from(local, &self.assumed),
         }
@@ -503,6 +508,7 @@ impl Sender {
         if std::mem::take(&mut self.read) == LogRead::Stale {
             return;
         }
+        self.oldest_missing = chunk.oldest;
         match self.refused {
             _ if chunk.blocks.is_empty() => {}
             RefusedBlocks::Unseen | RefusedBlocks::Skipped if is_refused => {

@@ -18,6 +18,7 @@ pub(super) struct TestEngine {
     events: EventBuffer,
     signer: Ed25519Signer,
     random: u64,
+    pub(super) now: WallTime,
     /// No commit is synced, so no block becomes durable.
     pub(super) never_syncs: bool,
     /// Staged rows are discarded instead of joined, as when the disk is full.
@@ -34,6 +35,7 @@ impl TestEngine {
             events: EventBuffer::default(),
             signer: Ed25519Signer::from_seed([number; 32]),
             random: u64::from(number) << 32,
+            now: WallTime(1),
             never_syncs: false,
             joins_fail: false,
             corrupt: None,
@@ -165,7 +167,7 @@ impl TestEngine {
 
     fn turn(&mut self, tasks: Vec<Task>) -> TurnOutcome {
         let mut env = TurnEnv {
-            now: WallTime(1),
+            now: self.now,
             signer: &self.signer,
             random: &mut || {
                 self.random += 1;

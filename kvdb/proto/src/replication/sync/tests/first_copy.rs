@@ -321,24 +321,24 @@ fn node_that_lacked_nothing_at_its_admission_gets_older_blocks_as_rows() {
 }
 
 #[test]
-fn node_that_lacked_nothing_gets_a_long_history_only_if_each_writers_start_is_known_to_be_later() {
-    for has_other_writer in [false, true] {
+fn node_that_lacked_nothing_gets_a_long_history_only_if_all_of_it_is_later() {
+    for (written_ms, is_earlier) in [(10, true), (100, false)] {
         let (mut world, db) = opened(World::of(3));
-        world.want(1, db, WantedBlocks::Since(crdt::WallTime(1)));
+        world.want(1, db, WantedBlocks::Since(crdt::WallTime(50)));
+        world.nodes[0].engine.now = crdt::WallTime(100);
         for number in 0..40 {
             world.put(0, db, &format!("/{number}"), 200_000);
         }
-        if has_other_writer {
-            let put = world.nodes[2].engine.put(db, "/password", PASSWORD);
-            let replacement = world.nodes[2].engine.put(db, "/password", b"v");
-            world.import(0, db, vec![put, replacement]);
-        }
+        world.nodes[2].engine.now = crdt::WallTime(written_ms);
+        let put = world.nodes[2].engine.put(db, "/password", PASSWORD);
+        let replacement = world.nodes[2].engine.put(db, "/password", b"v");
+        world.import(0, db, vec![put, replacement]);
         while world.step() {}
         world.connect_group([0, 1], db, &[0, 2], &[1]);
         world.settle();
         assert_eq!(world.nodes[1].vv(&db), world.nodes[0].vv(&db));
-        assert_eq!(world.nodes[1].begun, usize::from(has_other_writer));
-        assert!(!world.got_password(1));
+        assert_eq!(world.nodes[1].begun, usize::from(is_earlier));
+        assert_eq!(world.got_password(1), !is_earlier);
     }
 }
 
