@@ -79,11 +79,20 @@ pub enum FleetError {
     #[error("cannot start: {0}")]
     Options(#[from] OptionsError),
     /// The fleet could not be started.
-    #[error("cannot start: {cause}")]
+    #[error("cannot start: {cause}{}", advice_on_corruption(cause))]
     Start {
         /// The underlying failure.
         cause: String,
     },
+}
+
+/// The failed start has recorded the corrupt table for the next one.
+fn advice_on_corruption(cause: &str) -> &'static str {
+    if cause.contains("Corruption") {
+        "; start the node again, which corrects a flipped bit, or else replace it"
+    } else {
+        ""
+    }
 }
 
 /// A committed or no-op write that was not confirmed by its deadline.

@@ -17,7 +17,7 @@ use tempfile::TempDir;
 use crate::kills::{Hit, KillTimer};
 use crate::shards::{directories, options};
 use crate::support::{
-    Mount, buffered, copy_dir, flip_bit, noise, open_db, open_demo, put, rows, temp_dirs,
+    Mount, buffered, copy_dir, flip_two_bits, noise, open_db, open_demo, put, rows, temp_dirs,
 };
 
 async fn back_up(node: &Node, to: &Path, keep: usize) -> BackupInfo {
@@ -396,7 +396,7 @@ async fn assert_backups_find_a_flipped_bit(extension: &str) {
         put(&database, &format!("/{at}"), noise(at, len)).await;
     }
     node.close().await.unwrap();
-    let corrupt = flip_bit(&store, extension);
+    let corrupt = flip_two_bits(&store, extension);
     let corrupt_bytes = corrupt.metadata().unwrap().len();
 
     // The file is new in backup 2. Backup 3 follows a marked backup, and backup 4 an unchecked one.
@@ -429,7 +429,7 @@ async fn assert_backups_find_a_flipped_bit(extension: &str) {
     }
 
     // Once the node's file is intact again, it replaces the corrupt one.
-    assert_eq!(flip_bit(&store, extension), corrupt);
+    assert_eq!(flip_two_bits(&store, extension), corrupt);
     let node = Node::open(buffered(dir.path())).await.unwrap();
     back_up(&node, to, 1).await;
     let checked = verify(to, &mut |_| {}).unwrap();
@@ -486,7 +486,7 @@ async fn backup_replaces_a_blob_file_that_is_corrupt_only_in_a_dropped_database(
     put(&database, "/large", noise(1, 40_000)).await;
     put(&other, "/small", noise(2, 4_000)).await;
     node.close().await.unwrap();
-    let corrupt = flip_bit(&dir.path().join("store"), "blob");
+    let corrupt = flip_two_bits(&dir.path().join("store"), "blob");
     let (node, database) = open_demo(buffered(dir.path())).await;
     back_up(&node, backup.path(), 1).await;
     assert!(database.is_corrupt());

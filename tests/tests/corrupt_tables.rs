@@ -265,6 +265,21 @@ fn one_flipped_bit_in_the_state_or_in_a_blob_file_costs_no_value() {
 }
 
 #[test]
+fn restart_corrects_a_flipped_bit_in_a_table_that_the_node_has_found() {
+    let original = filled();
+    for family in ["rows", "blocks", "state"] {
+        let mut node = copy_of(&original);
+        Block::Data.flip(tables(&node, family).last().unwrap(), 1);
+        node.start();
+        assert!(!node.client(&["verify"]).status.success(), "{family}");
+        node.stop();
+        node.start();
+        stdout(&mut node.cli(&["verify"]));
+        assert_eq!(readable(&node).len() as u64, KEYS, "{family}");
+    }
+}
+
+#[test]
 fn corruption_under_a_running_node_costs_no_readable_value() {
     let original = compacted();
     for block in Block::ALL {

@@ -113,8 +113,8 @@ pub(crate) fn noise(seed: u64, len: usize) -> Vec<u8> {
     bytes
 }
 
-/// Flips a bit in the middle of a closed store's largest file with this extension. Returns the file.
-pub(crate) fn flip_bit(store: &Path, extension: &str) -> PathBuf {
+/// Flips two bits, which a start cannot correct, in the middle of a closed store's largest file with this extension. Returns the file.
+pub(crate) fn flip_two_bits(store: &Path, extension: &str) -> PathBuf {
     let file = std::fs::read_dir(store)
         .unwrap()
         .map(|entry| entry.unwrap().path())
@@ -123,7 +123,7 @@ pub(crate) fn flip_bit(store: &Path, extension: &str) -> PathBuf {
         .unwrap();
     let mut bytes = std::fs::read(&file).unwrap();
     let middle = bytes.len() / 2;
-    bytes[middle] ^= 1;
+    bytes[middle] ^= 3;
     std::fs::write(&file, bytes).unwrap();
     file
 }

@@ -180,7 +180,7 @@ fn with_remedy(error: RepairError, in_fleet: bool) -> Problem {
             format!("; repeat it once the peer has caught up, or {REPLACE_HOLDER}")
         }
         RepairError::Failed(RepairFailure::Lacking(_)) => {
-            "; repair from another peer, or accept the loss with --lose".to_owned()
+            "; repair from another peer, rebuild a corrupt store as `kvdb status` advises, or accept the loss with --lose".to_owned()
         }
         RepairError::NotKnown => ", with --lose".to_owned(),
         _ => String::new(),

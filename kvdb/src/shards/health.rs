@@ -290,9 +290,9 @@ impl Shards {
                 } else if let Some(cause) = corrupt.get(&record.id) {
                     sample.findings.add(Reason::DatabaseCorrupt, || {
                         let alone = shard.read(RocksStore::loss_number).map_or_default(|number| {
-                            format!("; if no peer has it, stop the node, copy its data directory, and restart with `--store-accept-loss {number}` to give up only the unreadable records")
+                            format!("; if no peer has all its writes, stop the node, copy its data directory, and restart with `--store-accept-loss {number}` to give up only the unreadable records")
                         });
-                        let message = format!("this copy of database {name} is corrupt: {cause}; check the disk, and run `kvdb verify --db {name} --from PEER --repair` on this node{alone}");
+                        let message = format!("this copy of database {name} is corrupt: {cause}; check the disk, and restart this node, which corrects a flipped bit; if this remains, run `kvdb verify --db {name} --from PEER --repair` on this node{alone}");
                         (Subject::database(&name), message)
                     });
                 } else if is_closed {

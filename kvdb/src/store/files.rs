@@ -8,7 +8,7 @@ use std::{fs, io};
 use kvdb_platform::fs::{FileExt as _, sync_file};
 use kvdb_proto::format::layout::Family;
 use kvdb_proto::format::wal::Flushed;
-use kvdb_proto::internal::checksums::{self, Blocks, FileFault};
+use kvdb_proto::internal::checksums::{self, Blocks, Correction, FileFault};
 
 use super::options::{Files, Logs, Tuning};
 use super::rocks::{Inner, Rocks};
@@ -77,15 +77,27 @@ pub(super) fn check_table(path: &Path, blocks: Blocks) -> Result<(), FileFault> 
     checksums::check_table(len, &read_at, blocks)
 }
 
-/// Corrects the parts of a table or blob file in which one bit has flipped, up to the first other corruption. Returns their number. Blocks the thread.
-pub(super) fn correct_file(path: &Path) -> io::Result<u32> {
-    let name = path.to_string_lossy();
-    let file = fs::File::options().read(true).write(true).open(path)?;
+/// Whether [`correct_file`] would correct any bit. Blocks the thread.
+pub(super) fn has_flipped_bit(path: &Path) -> io::Result<bool> {
+    Ok(find_correction(path, &fs::File::open(path)?)?.is_some())
+}
+
+fn find_correction(path: &Path, file: &fs::File) -> io::Result<Option<Correction>> {
     let len = file.metadata()?.len();
     let read_at = |offset, into: &mut [u8]| file.read_exact_at(into, offset).map_err(unreadable);
+    Ok(checksums::find_correction(
+        &path.to_string_lossy(),
+        len,
+        &read_at,
+    ))
+}
+
+/// Corrects the parts of a table or blob file in which one bit has flipped, up to the first other corruption. Returns their number. Blocks the thread.
+pub(super) fn correct_file(path: &Path) -> io::Result<u32> {
+    let file = fs::File::options().read(true).write(true).open(path)?;
     let mut count = 0;
     while count < MAX_CORRECTIONS
-        && let Some(correction) = checksums::find_correction(&name, len, &read_at)
+        && let Some(correction) = find_correction(path, &file)?
     {
         file.write_all_at(&[correction.byte], correction.offset)?;
         sync_file(&file)?;

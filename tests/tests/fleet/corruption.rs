@@ -46,7 +46,8 @@ fn start_with(value: &str, extension: &str) -> DemoFleet {
         let mut bytes = fs::read(&path).unwrap();
         let start = &value.as_bytes()[..8];
         if let Some(at) = bytes.windows(start.len()).position(|it| it == start) {
-            bytes[at] ^= 1;
+            // A start would correct a single bit.
+            bytes[at] ^= 3;
             fs::write(path, bytes).unwrap();
         }
     }

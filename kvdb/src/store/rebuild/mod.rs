@@ -37,13 +37,20 @@ impl RocksStore {
         loss_number(&self.0.inner)
     }
 
-    /// Whether the user has asked for a rebuild, or one would remove a corrupt table without a loss. May read the whole store.
+    /// Whether the user has asked for a rebuild, or one would correct or remove a corrupt table without a loss. May read the whole store.
     pub(super) fn needs_rebuild(&self, options: &StoreOptions) -> bool {
         let check = || {
             if options.accept_loss == Some(self.loss_number()?) {
                 return Ok(true);
             }
-            if self.corrupt_tables()?.is_empty() || !self.corrupt().is_empty() {
+            let tables = self.corrupt_tables()?;
+            for table in &tables {
+                let file = self.path().join(table.name.trim_start_matches('/'));
+                if files::has_flipped_bit(&file).map_err(StoreError::directory)? {
+                    return Ok(true);
+                }
+            }
+            if tables.is_empty() || !self.corrupt().is_empty() {
                 return Ok(false);
             }
             let corruption = &self.0.inner.corruption;
