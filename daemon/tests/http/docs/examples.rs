@@ -14,6 +14,7 @@ const FILES: &str = r##"
 mkdir config usb
 echo x | tee logo.png config/a
 echo '{"put": "/a", "value": "1"}' > ops.ndjson
+echo '{"key": "/rack/7", "value": "up"}' > rack.ndjson
 printf 'key,value\na,1\n' > settings.csv
 echo A=1 > .env
 echo 'a: {b: 1}' > config.yaml
