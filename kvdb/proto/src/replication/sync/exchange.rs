@@ -72,6 +72,26 @@ impl SyncMachine {
         self.set_timer(id, self.now + MAX_SYNC_GAP);
     }
 
+    /// Starts the round that follows a join. Each newcomer's rows make a node's other peers fetch rows too, so only the first few such
+    /// rounds start at once. The peer would otherwise count more than [`MAX_QUESTIONS_PER_SECOND`].
+    pub(super) fn start_round_after_join(&mut self, id: SessionId) {
+        const MAX_QUICK_JOINS: u8 = 3;
+        let Some(Session { round, .. }) = self.sessions.get_mut(&id) else {
+            return;
+        };
+        let is_quick = (round.requested_at).is_some_and(|at| self.now < at + Moment::from_secs(1));
+        round.quick_joins = if is_quick {
+            round.quick_joins.saturating_add(1)
+        } else {
+            0
+        };
+        if round.quick_joins <= MAX_QUICK_JOINS {
+            self.start_round(id);
+        } else {
+            self.schedule_round(id, self.now);
+        }
+    }
+
     /// On an edge replica, sends the held blocks (see `hold`) before a round with its source, which must see the whole copy.
     fn reveal_copy(&mut self, id: SessionId) {
         if let Some(session) = self.sessions.get(&id)

@@ -41,6 +41,8 @@ pub(super) struct Round {
     pub(super) equal: bool,
     /// Minimum time between requests; grows while neither replica changes.
     pub(super) backoff: Backoff,
+    /// The number of joins in a row that have ended within a second of a request.
+    pub(super) quick_joins: u8,
     pub(super) timer: Option<Moment>,
     /// When the next request is due. A busy stream postpones the timer beyond this.
     pub(super) due: Option<Moment>,
@@ -60,6 +62,7 @@ impl Default for Round {
             compared: None,
             equal: false,
             backoff: Backoff::new(MIN_SYNC_GAP, MAX_SYNC_GAP),
+            quick_joins: 0,
             timer: None,
             due: None,
             announced: None,

@@ -539,7 +539,7 @@ impl SyncMachine {
         }
         // New rounds find any missing blocks, and request another snapshot if needed.
         for id in self.ranked_sessions(&database) {
-            self.start_round(id);
+            self.start_round_after_join(id);
         }
         self.review_source(database);
     }
