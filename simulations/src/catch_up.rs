@@ -2,6 +2,7 @@
 
 use crdt::internal::mirror::respond;
 use crdt::{DatabaseId, Store as _, View as _, WallTime};
+use hoarder_proto::registry::registry_id;
 use kvdb_proto::engine::internal::{MirrorTask, Task};
 use kvdb_proto::engine::machine::Reply;
 use kvdb_proto::replication::backend::PlainView;
@@ -51,7 +52,9 @@ impl World {
 
     /// Tells the checkers that a node has joined a database, the first time only.
     pub(crate) fn observe_join(&mut self, node: NodeId, database: DatabaseId) {
-        if self.view().members.contains(&node) || !self.joined.insert(CopyId { node, database }) {
+        // Only members open the registry, and a new one may do so before the world lists it.
+        let is_member = self.view().members.contains(&node) || database == registry_id();
+        if is_member || !self.joined.insert(CopyId { node, database }) {
             return;
         }
         let all: Vec<NodeId> = (0..self.nodes.len()).collect();
