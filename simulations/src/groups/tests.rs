@@ -181,7 +181,11 @@ fn join_costs_a_few_calls_for_each_subscriber() {
 #[test]
 #[ignore = "slow"]
 fn join_and_writes_are_cheap_in_the_largest_ticket_group() {
-    assert_cheap_join(MAX_SUBSCRIBERS).assert_cheap_writes();
+    let mut group = assert_cheap_join(MAX_SUBSCRIBERS);
+    // At a group's first write, each subscriber tells every other that it has its first copy.
+    group.put(0);
+    group.run(2_000);
+    group.assert_cheap_writes();
 }
 
 #[test]
