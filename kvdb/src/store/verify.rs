@@ -40,13 +40,13 @@ impl RocksStore {
                     ("the ages of the request ids", read(Family::Ages)),
                     ("the expiries", read(Family::Expiries)),
                 ] {
-                    let causes = result
-                        .err()
-                        .filter(StoreError::is_corruption)
-                        .map(|error| error.to_string());
-                    found
-                        .damages
-                        .extend(causes.map(|cause| Damage::Unreadable { part, cause }));
+                    match result {
+                        Err(error) if error.is_corruption() => {
+                            let cause = error.to_string();
+                            found.damages.push(Damage::Unreadable { part, cause });
+                        }
+                        result => result?,
+                    }
                 }
                 let place = Place::Copy(view.numbers.values);
                 // Each may name another table.
