@@ -1,4 +1,4 @@
-//! Checks one table or blob file against the checksums that RocksDB has written into it, and finds a flipped bit by them.
+//! Checks one table or blob file against the checksums that RocksDB has written into it.
 //!
 //! The bindings cannot verify a single file, and a scan of a store reads neither only its new files nor all of their bytes. Every length
 //! and offset is used only after its own checksum has matched. A file with a layout that this store does not write is not called corrupt.
@@ -8,18 +8,20 @@
 //! | Blob | A fixed header, records and a footer. A record has its two lengths, an expiry, the CRC-32C of those, the CRC-32C of the rest, a key and a value |
 //! | Table | Blocks and a footer. A compression type and an XXH3 checksum follow each block. The last block, the metaindex, lists the filter, the properties, the range deletions and the index. The index lists the data blocks |
 
+mod correction;
+
 use std::hash::Hasher as _;
 
 use bytes::Buf as _;
 use thiserror::Error;
 use twox_hash::XxHash3_64;
 
+pub use correction::{Correction, find_correction};
+
 /// The most that is read at once, except for an index.
 const PIECE_BYTES: usize = 1 << 20;
 /// An index is read whole. The longest keys make it a quarter of its table's size.
 const MAX_INDEX_BYTES: usize = 256 << 20;
-/// The search for a flipped bit takes time in the square of a block's size: about a minute at this limit.
-const MAX_SEARCHED_BYTES: usize = 512 << 10;
 
 const UNCOMPRESSED: u8 = 0;
 const LZ4: u8 = 4;
@@ -178,31 +180,6 @@ fn check_record(file: Reader<'_>, offset: u64) -> Result<u64, FileFault> {
     Ok(body.end())
 }
 
-fn correct_blobs(file: Reader<'_>) -> Option<Correction> {
-    let header: [u8; BLOB_HEADER.len()] = file.array(0).ok()?;
-    if header != BLOB_HEADER {
-        return try_each_bit(header, 0, |bytes| *bytes == BLOB_HEADER);
-    }
-    let Err(FileFault::Corrupt(offset)) = check_blobs(file) else {
-        return None;
-    };
-    if offset + BLOB_FOOTER_BYTES as u64 >= file.len {
-        return try_each_bit(file.array(offset).ok()?, offset, is_blob_footer);
-    }
-    let header = file.array(offset).ok()?;
-    let Some(len) = body_len(&header) else {
-        return try_each_bit(header, offset, |bytes| body_len(bytes).is_some());
-    };
-    // The body's checksum directly precedes it.
-    let start = offset + RECORD_HEADER_BYTES as u64 - 4;
-    let mut stored = vec![0; 4 + searched_len(len)?];
-    file.read(start, &mut stored).ok()?;
-    try_each_bit(stored, start, |bytes| {
-        let parts = bytes.split_first_chunk();
-        parts.is_some_and(|(crc, body)| u32::from_le_bytes(*crc) == mask(crc32c::crc32c(body)))
-    })
-}
-
 /// The form in which RocksDB stores a CRC.
 fn mask(crc: u32) -> u32 {
     crc.rotate_right(15).wrapping_add(0xa282_ead8)
@@ -212,70 +189,6 @@ fn check_blocks(file: Reader<'_>, blocks: Blocks) -> Result<(), FileFault> {
     let offset = file.len.saturating_sub(TABLE_FOOTER_BYTES as u64);
     let footer = Footer::parse(&file.array(offset)?, offset)?;
     Table::new(file, footer.salt, blocks).check_index(footer.metaindex, IndexKind::Meta)
-}
-
-/// A byte with which a corrupt block matches its checksum again.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Correction {
-    /// Its offset in the file.
-    pub offset: u64,
-    /// Its right value.
-    pub byte: u8,
-}
-
-/// Corrects the first corrupt block, record, header or footer of a table or blob file, if only one of its bits has flipped.
-pub fn find_correction(name: &str, len: u64, read_at: &ReadAt<'_>) -> Option<Correction> {
-    let file = Reader { read_at, len };
-    match name.rsplit_once('.')? {
-        (_, "blob") => correct_blobs(file),
-        (_, "sst") => correct_table(file),
-        _ => None,
-    }
-}
-
-fn searched_len(len: u64) -> Option<usize> {
-    let len = usize::try_from(len).ok();
-    len.filter(|len| *len <= MAX_SEARCHED_BYTES)
-}
-
-fn correct_table(file: Reader<'_>) -> Option<Correction> {
-    let offset = file.len.saturating_sub(TABLE_FOOTER_BYTES as u64);
-    let stored: [u8; TABLE_FOOTER_BYTES] = file.array(offset).ok()?;
-    let Ok(footer) = Footer::parse(&stored, offset) else {
-        return try_each_bit(stored, offset, |bytes| Footer::parse(bytes, offset).is_ok());
-    };
-    let mut table = Table::new(file, footer.salt, Blocks::All);
-    table.check_index(footer.metaindex, IndexKind::Meta).err()?;
-    let block = table.mismatched?;
-    let mut stored = vec![0; searched_len(block.len)? + BLOCK_TRAILER_BYTES];
-    file.read(block.offset, &mut stored).ok()?;
-    try_each_bit(stored, block.offset, |bytes| {
-        bytes.split_last_chunk().is_some_and(|(contents, trailer)| {
-            let hash = XxHash3_64::oneshot(contents);
-            footer.salt.matches(hash, *trailer, block.offset)
-        })
-    })
-}
-
-/// Flips one bit after another of the bytes at `offset`, until they are intact.
-fn try_each_bit<B: AsMut<[u8]>>(
-    mut bytes: B,
-    offset: u64,
-    is_intact: impl Fn(&B) -> bool,
-) -> Option<Correction> {
-    for at in 0..bytes.as_mut().len() {
-        let stored = *bytes.as_mut().get(at)?;
-        for bit in 0..u8::BITS {
-            let byte = stored ^ (1 << bit);
-            *bytes.as_mut().get_mut(at)? = byte;
-            if is_intact(&bytes) {
-                let offset = offset + at as u64;
-                return Some(Correction { offset, byte });
-            }
-        }
-        *bytes.as_mut().get_mut(at)? = stored;
-    }
-    None
 }
 
 struct Footer {
@@ -488,31 +401,5 @@ mod tests {
     #[test]
     fn fuzz_corpus_has_intact_files() {
         assert!(corpus("table").iter().filter(|it| check_any(it)).count() > 3);
-    }
-
-    fn reader(table: &[u8]) -> impl Fn(u64, &mut [u8]) -> Result<(), FileFault> {
-        |offset, into| {
-            into.copy_from_slice(&table[usize::try_from(offset).unwrap()..][..into.len()]);
-            Ok(())
-        }
-    }
-
-    #[test]
-    fn one_flipped_bit_is_corrected_anywhere_in_a_file_but_two_are_not() {
-        for name in ["1.sst", "1.blob"] {
-            let mut files = corpus("table");
-            files.retain(|it| check(name, it.len() as u64, &reader(it)).is_ok());
-            let file = files.iter().min_by_key(|it| it.len()).unwrap();
-            let correct = |bytes: &[u8]| find_correction(name, bytes.len() as u64, &reader(bytes));
-            assert_eq!(correct(file), None);
-            for (at, &byte) in file.iter().enumerate().step_by(3) {
-                let mut corrupt = file.to_vec();
-                corrupt[at] ^= 1 << (at % 8);
-                let offset = at as u64;
-                assert_eq!(correct(&corrupt), Some(Correction { offset, byte }));
-                corrupt[at] = byte ^ 3;
-                assert_eq!(correct(&corrupt), None, "{at} of {name}");
-            }
-        }
     }
 }
