@@ -157,13 +157,17 @@ impl<'a> Rebuild<'a> {
         let listing = files::open_to_list(path).map_err(damaged(path))?;
         let live = files::live(&listing).map_err(damaged(path))?;
         let mut has_corrected = false;
+        let mut suspects = Vec::new();
         for file in live.keys() {
-            has_corrected |= correct(file);
+            if files::check_file(&file.to_string_lossy(), file).is_err() {
+                has_corrected |= correct(file);
+                suspects.push(file);
+            }
         }
         let check = |table: Table| {
-            let file = path.join(&table.name);
-            let fault = files::check_table(&file, Blocks::All).err()?;
-            let opens = files::check_table(&file, Blocks::Essential).is_ok();
+            let file = suspects.iter().find(|file| file.ends_with(&table.name))?;
+            let fault = files::check_table(file, Blocks::All).err()?;
+            let opens = files::check_table(file, Blocks::Essential).is_ok();
             Some(FaultyTable {
                 table,
                 fault,
