@@ -193,6 +193,7 @@ fn path_part<'a>(
 pub(super) struct Call {
     pub(super) caller: Caller,
     pub(super) params: Params,
+    pub(super) method: axum::http::Method,
     pub(super) headers: HeaderMap,
     uri: Uri,
     endpoint: Arc<Endpoint>,
@@ -252,6 +253,7 @@ impl Call {
         Ok(Self {
             caller,
             params: params?,
+            method: head.method,
             headers: head.headers,
             uri: head.uri,
             endpoint: Arc::clone(endpoint),

@@ -86,6 +86,10 @@ fn file_is_stored_read_in_ranges_and_removed(mode: Mode) {
     ] {
         assert_eq!(node.send("GET", FILE, &[header], b"").status, status);
     }
+    for range in [range, ("range", "bytes=1572871-")] {
+        let head = node.send("HEAD", FILE, &[range], b"");
+        assert_eq!((head.status, head.header("content-range")), (200, None));
+    }
 
     assert_eq!(node.send("PUT", FILE, &[], b"").json()["length"], 0);
     let replaced = node.send("GET", FILE, &[range, ("if-range", tag)], b"");

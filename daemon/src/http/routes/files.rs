@@ -84,8 +84,15 @@ fn file(call: &Call) -> Result<FileKey, Problem> {
 async fn get_file(call: Call) -> Result<Response, Problem> {
     let file = file(&call)?;
     let headers = &call.headers;
-    let select =
-        |version: &api::FileVersion| range::select(headers, &version.sha256, version.length);
+    // Only `GET` honours a range (RFC 9110, section 14.2).
+    let is_head = call.method == axum::http::Method::HEAD;
+    let select = |version: &api::FileVersion| {
+        if is_head {
+            Selected::Whole
+        } else {
+            range::select(headers, &version.sha256, version.length)
+        }
+    };
     let wanted = |version: &api::FileVersion| match select(version) {
         _ if conditions::is_cached(headers, &version.sha256) => 0..0,
         Selected::Whole => 0..version.length,
