@@ -51,6 +51,14 @@ fn lock_excludes_and_fences_until_its_command_exits() {
 }
 
 #[test]
+#[cfg(target_os = "linux")]
+fn command_may_use_transparent_huge_pages() {
+    let node = TestNode::start();
+    let status = harness::stdout(&mut lock(&node, "1h", "cat /proc/self/status"));
+    assert!(!status.contains("THP_enabled:\t0"), "{status}");
+}
+
+#[test]
 fn bad_input_leaves_the_lock_free() {
     let node = TestNode::start();
     for args in [

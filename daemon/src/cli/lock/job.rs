@@ -86,6 +86,11 @@ impl Job {
         }
         attributes.set_flags(flags)?;
         let files = PosixSpawnFileActions::init()?;
+        // This program's allocator has turned transparent huge pages off, and the command would inherit that.
+        #[cfg(target_os = "linux")]
+        if let Err(error) = nix::sys::prctl::set_thp_disable(false) {
+            tracing::debug!(%error, "cannot allow transparent huge pages");
+        }
         let started = Instant::now();
         let command = match posix_spawnp(program, &files, &attributes, &arguments, &environment) {
             // As with `execvp`, a file without `#!` is a shell script.
