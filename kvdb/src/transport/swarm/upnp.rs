@@ -1,7 +1,8 @@
 //! Keeps ports mapped on the router while the node runs.
 //!
 //! **The rule.** A granted mapping counts until its lease ends, the router refuses to renew it, or the listen addresses change. Each renewal
-//! repeats the whole request, which also covers a router that has restarted or has a new public address.
+//! repeats the whole request, which also covers a router that has restarted or has a new public address. A router that refuses a timed
+//! lease is asked for a permanent one, which the node renews in the same way, and always removes when it stops.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -21,6 +22,10 @@ use crate::transport::race::first_success;
 
 /// Also how long a mapping outlives a node that has crashed.
 const LEASE_SECONDS: u32 = 600;
+/// The duration of a lease that never ends.
+const PERMANENT: u32 = 0;
+/// The error with which some routers refuse a timed lease, instead of 725.
+const INVALID_ARGUMENTS: u16 = 402;
 const RENEWAL: Duration = Duration::from_secs(60);
 /// A search is one multicast packet, which may be lost, so several are sent at this interval.
 const SEARCH_GAP: Duration = Duration::from_secs(1);
@@ -127,7 +132,17 @@ impl Port {
 /// A mapping that the router has granted.
 struct Lease {
     port: Port,
+    /// From this time, the node no longer relies on the mapping.
     ends: Instant,
+    /// The router keeps the mapping after that time.
+    is_permanent: bool,
+}
+
+impl Lease {
+    /// Whether the router may still have the mapping. Otherwise its port may belong to another host.
+    fn may_exist(&self) -> bool {
+        self.is_permanent || Instant::now() < self.ends
+    }
 }
 
 /// A router, and this node's mappings there.
@@ -141,8 +156,8 @@ impl Router {
     async fn map(&mut self, port: &Port) -> Result<(), Failure> {
         let mut outcome = self.request(port).await;
         let is_replaced = |lease: &mut Lease| lease.port.has_public_port_of(port);
-        if outcome == Err(Failure::Silent) {
-            return outcome;
+        if matches!(outcome, Err(Failure::Silent)) {
+            return Err(Failure::Silent);
         }
         let old = self.leases.extract_if(.., is_replaced).next();
         // The mapping to this host's previous address may hold the port.
@@ -150,27 +165,43 @@ impl Router {
             self.remove(&old.port).await;
             outcome = self.request(port).await;
         }
-        if outcome.is_ok() {
-            self.leases.push(Lease {
-                port: port.clone(),
-                ends: Instant::now() + Duration::from_secs(LEASE_SECONDS.into()),
-            });
-        }
-        outcome
+        self.leases.push(outcome?);
+        Ok(())
     }
 
-    async fn request(&self, port: &Port) -> Result<(), Failure> {
+    async fn request(&self, port: &Port) -> Result<Lease, Failure> {
+        let mut response = self.add_port(port, LEASE_SECONDS).await?;
+        let is_permanent = response.as_ref().is_err_and(refuses_timed_lease);
+        if is_permanent {
+            response = self.add_port(port, PERMANENT).await?;
+        }
+        if let Err(error) = response {
+            tracing::info!(address = %port.address, ?error, "the router refuses a port mapping");
+            return Err(Failure::Refused);
+        }
+        Ok(Lease {
+            port: port.clone(),
+            ends: Instant::now() + Duration::from_secs(LEASE_SECONDS.into()),
+            is_permanent,
+        })
+    }
+
+    /// Returns the router's response.
+    async fn add_port(
+        &self,
+        port: &Port,
+        seconds: u32,
+    ) -> Result<Result<(), AddPortError>, Failure> {
         let Port {
             protocol, socket, ..
         } = *port;
         let gateway = &self.gateway;
-        let request = gateway.add_port(protocol, socket.port(), socket, LEASE_SECONDS, "kvdb");
+        let request = gateway.add_port(protocol, socket.port(), socket, seconds, "kvdb");
         match timeout(TIMEOUT, request).await {
-            Ok(Ok(())) => Ok(()),
             Ok(Err(AddPortError::RequestError(error))) if !is_response(&error) => {
                 Err(Failure::Silent)
             }
-            Ok(Err(_)) => Err(Failure::Refused),
+            Ok(response) => Ok(response),
             Err(_) => Err(Failure::Silent),
         }
     }
@@ -195,6 +226,14 @@ impl Router {
     }
 }
 
+fn refuses_timed_lease(error: &AddPortError) -> bool {
+    matches!(
+        error,
+        AddPortError::OnlyPermanentLeasesSupported
+            | AddPortError::RequestError(RequestError::ErrorCode(INVALID_ARGUMENTS, _))
+    )
+}
+
 fn is_response(error: &RequestError) -> bool {
     matches!(error, RequestError::ErrorCode(..))
 }
@@ -216,8 +255,7 @@ pub(super) async fn run(
         mapped.send_replace(Mapped::default());
     }
     if let Some(router) = router {
-        // After its end, a lease's port may belong to another host.
-        for lease in router.leases.iter().filter(|it| Instant::now() < it.ends) {
+        for lease in router.leases.iter().filter(|it| it.may_exist()) {
             router.remove(&lease.port).await;
         }
     }
@@ -254,7 +292,7 @@ async fn renew(ports: &[Port], router: &mut Option<Router>) -> Result<(), Failur
         leases: Vec::new(),
     });
     router.gateway = gateway;
-    router.leases.retain(|it| Instant::now() < it.ends);
+    router.leases.retain(Lease::may_exist);
     let mut outcome = Ok(());
     for port in ports {
         outcome = outcome.and(router.map(port).await);
@@ -292,4 +330,71 @@ async fn find(
         .chain([const { None }; SEARCHES]);
     let found = first_success(candidates.map(attempt).collect(), SEARCH_GAP).await;
     found.map_err(|_| Failure::Silent)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Read as _, Write as _};
+    use std::net::TcpListener;
+
+    use super::*;
+
+    /// A router that refuses timed leases with this error.
+    fn router_with_permanent_leases(code: u16) -> Router {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let addr = listener.local_addr().unwrap();
+        std::thread::spawn(move || {
+            for stream in listener.incoming().take(2) {
+                let mut stream = stream.unwrap();
+                let mut request = String::new();
+                while !request.contains("</s:Envelope>") {
+                    let mut piece = [0; 1_024];
+                    let len = stream.read(&mut piece).unwrap();
+                    assert!(len > 0, "{request}");
+                    request.push_str(str::from_utf8(&piece[..len]).unwrap());
+                }
+                let body = if request.contains("<NewLeaseDuration>0<") {
+                    "<AddPortMappingResponse/>".to_owned()
+                } else {
+                    format!(
+                        "<Fault><detail><UPnPError><errorCode>{code}</errorCode>\
+                         <errorDescription>no</errorDescription></UPnPError></detail></Fault>"
+                    )
+                };
+                let body = format!("<Envelope><Body>{body}</Body></Envelope>");
+                let len = body.len();
+                let head = format!("HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: {len}");
+                write!(stream, "{head}\r\n\r\n{body}").unwrap();
+            }
+        });
+        let arguments = vec!["NewLeaseDuration".to_owned()];
+        let gateway = Gateway {
+            addr,
+            root_url: String::new(),
+            control_url: "/control".to_owned(),
+            control_schema_url: String::new(),
+            control_schema: [("AddPortMapping".to_owned(), arguments)].into(),
+            service_type: "urn:schemas-upnp-org:service:WANIPConnection:1".to_owned(),
+            provider: Tokio,
+        };
+        Router {
+            gateway,
+            public: [203, 0, 113, 7].into(),
+            leases: Vec::new(),
+        }
+    }
+
+    #[tokio::test]
+    async fn router_that_refuses_timed_leases_gets_a_permanent_one() {
+        let port = Port::of(&"/ip4/10.0.0.2/tcp/7071".parse().unwrap()).unwrap();
+        for code in [725, INVALID_ARGUMENTS] {
+            let mut router = router_with_permanent_leases(code);
+            assert_eq!(router.map(&port).await, Ok(()));
+            assert_eq!(router.forwarded(std::slice::from_ref(&port)).len(), 1);
+            router.leases[0].ends = Instant::now();
+            assert!(router.leases[0].may_exist());
+        }
+        let mut router = router_with_permanent_leases(718);
+        assert_eq!(router.map(&port).await, Err(Failure::Refused));
+    }
 }
