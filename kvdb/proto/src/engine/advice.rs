@@ -3,6 +3,7 @@
 use crdt::DatabaseId;
 
 use super::space::Level;
+use crate::access::groups::{Owner, Subscribers};
 use crate::access::{LocalRole, Policy};
 
 impl Policy {
@@ -15,13 +16,19 @@ impl Policy {
         let may_delete = |id| grants.get(id).is_none_or(|it| !it.prefixes.is_empty());
         // An exhausted member refuses replicated puts, and the fleet's deletes queue behind them, so deleting keys would not help.
         let is_behind = level == Level::Exhausted && !self.is_standalone();
+        let may_leave = |(id, group): (_, &Subscribers)| {
+            groups.is_subscribed(id) && group.owner != Some(Owner::ThisNode)
+        };
         match self.rules.role {
             LocalRole::Full if is_behind => "drop a database or add disk space",
             LocalRole::Full if !groups.read_only.is_empty() => {
-                "unsubscribe from a database, add disk space, or delete keys (where this node only reads: on a connected writer; if it stays full, then unsubscribe and subscribe again)"
+                "unsubscribe from a database, add disk space, or delete keys, which reaches every device (where this node only reads: on a connected writer; if it stays full, then unsubscribe and subscribe again)"
             }
-            LocalRole::Full if groups.shared.keys().any(|it| groups.is_subscribed(it)) => {
-                "delete keys on this node or add disk space"
+            LocalRole::Full if groups.shared.iter().any(may_leave) => {
+                "add disk space, or run `kvdb unsubscribe` for a database that this node does not own and can do without; a delete of keys reaches every device"
+            }
+            LocalRole::Full if self.is_standalone() => {
+                "add disk space, or delete keys, which also deletes them on every peer that has the database"
             }
             LocalRole::Full => "delete keys or add disk space",
             LocalRole::Replica if database.is_some_and(may_delete) => {
