@@ -859,13 +859,9 @@ fn paused_database_shows_in_health_and_status() {
     form(&[&a, &b]);
     ok(&a, "pause notes");
     wait_advice(&a, "paused", "kvdb subscribe notes");
-    for node in [&a, &b] {
-        wait_for("the status", || node.status()["caught_up"] == false);
-        assert!(
-            run_with(node, "status", "")
-                .2
-                .contains("notes has not caught up")
-        );
+    for (node, line) in [(&a, "notes has not caught up"), (&b, "notes: a is paused")] {
+        wait_for(line, || run_with(node, "status", "").2.contains(line));
+        assert_eq!(node.status()["caught_up"], false);
     }
     subscribe(&a, "notes");
     wait_for("the status", || a.status()["caught_up"] == true);

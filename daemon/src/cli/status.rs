@@ -236,8 +236,13 @@ fn offline_line(group: &OfflineGroup, response: &StatusResponse) -> String {
     };
     let cause = group.lookup_failure.as_ref();
     let cause = cause.map_or_default(|it| format!(" ({it})"));
+    let state = match (group.paused, group.peer_ids.len()) {
+        (false, _) => "offline",
+        (true, 1) => "paused",
+        (true, _) => "offline or paused",
+    };
     format!(
-        "{}: {subscribers} offline{cause}; {writes} waiting",
+        "{}: {subscribers} {state}{cause}; {writes} waiting",
         group.database
     )
 }

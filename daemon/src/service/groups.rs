@@ -519,7 +519,7 @@ pub(super) fn not_caught_up(subscriptions: &[Subscription]) -> BTreeMap<String, 
         .collect()
 }
 
-/// Describes a subscription that lacks nothing but a connected subscriber.
+/// Describes a subscription that lacks nothing but a connected subscriber that has not paused.
 pub(super) fn offline(
     subscription: &Subscription,
     failures: &[DialFailure],
@@ -533,13 +533,14 @@ pub(super) fn offline(
         && subscription.missing == 0
         && subscription.refused == 0
         && others().next().is_some()
-        && others().all(|it| it.link == Link::Offline);
+        && others().all(|it| it.link == Link::Offline || it.state == SubscriptionState::Paused);
     is_offline.then(|| {
         let has_writer = others().any(|it| it.right == Right::Write);
         let at_readers = others().filter_map(|it| it.lacks).min();
         let mut group = api::OfflineGroup::default();
         group.database = subscription.database.to_string();
         group.peer_ids = strings(others().map(|it| it.peer));
+        group.paused = others().any(|it| it.link != Link::Offline);
         group.lookup_failure = failures
             .iter()
             .filter(|failure| others().any(|it| failure.peer == Some(it.peer)))

@@ -117,6 +117,16 @@ fn prefer_is_confirmed_by_a_running_writer_and_waits_for_no_other_peer() {
 }
 
 #[test]
+fn status_counts_the_writes_that_wait_for_a_paused_subscriber() {
+    let [laptop, desktop] = ["laptop", "desktop"].map(named);
+    subscribe(&desktop, &run(&laptop, "share notes"));
+    run(&desktop, "pause notes");
+    wait_note(&laptop, "notes: desktop is paused; no writes are waiting");
+    run(&laptop, "put /k x");
+    wait_note(&laptop, "notes: desktop is paused; 1 write is waiting");
+}
+
+#[test]
 fn repeated_import_succeeds_only_once_its_values_are_confirmed() {
     let [a, mut b] = peers();
     subscribe(&b, &run(&a, "share notes"));

@@ -54,7 +54,7 @@ pub struct StatusResponse {
     /// The databases that this peer shares by tickets or has paused, and that have not caught up, each with the peer ids of its subscribers.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub not_caught_up: BTreeMap<String, Vec<String>>,
-    /// The databases that this peer shares by tickets, and whose other subscribers are all offline. That is no fault.
+    /// The databases that this peer shares by tickets, and whose other subscribers are all offline or paused. That is no fault.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub offline: Vec<OfflineGroup>,
     /// The quotas that this node enforces.
@@ -73,7 +73,7 @@ pub struct StatusResponse {
     pub warnings: Vec<String>,
 }
 
-/// A shared database whose other subscribers are all offline.
+/// A shared database whose other subscribers are all offline or paused.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct OfflineGroup {
@@ -81,6 +81,9 @@ pub struct OfflineGroup {
     /// The error, if this node cannot resolve a subscriber's host name. That subscriber may be running.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lookup_failure: Option<String>,
+    /// Whether any of the other subscribers is connected, but has paused the database.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub paused: bool,
     /// The other subscribers.
     pub peer_ids: Vec<String>,
     /// The blocks that no other writer has acknowledged or, in a group without one, no reader.

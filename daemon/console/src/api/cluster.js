@@ -26,7 +26,8 @@ import { getJson } from "./http.js";
  * @typedef {{database: string, peer_id: string | null, phase: string, keys: number, keys_left: number,
  *   received_bytes: number, bytes_per_second: number, lacks_space?: boolean}} Transfer
  * @typedef {{live_bytes: number, history_bytes: number, engine_bytes: number}} DiskUse
- * @typedef {{database: string, peer_ids: string[], unsent_writes: number, lookup_failure?: string}} OfflineGroup
+ * @typedef {{database: string, peer_ids: string[], unsent_writes: number, lookup_failure?: string,
+ *   paused?: boolean}} OfflineGroup
  * @typedef {{after?: string, limit: number}} Page
  * @typedef {Awaited<ReturnType<typeof readCluster>>} Cluster
  */

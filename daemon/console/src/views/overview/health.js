@@ -59,10 +59,12 @@ export function healthCard({ fleet, health, members, connections, conflicts, pro
 }
 
 /** @type {(group: OfflineGroup, session: Session) => string} */
-function offlineText({ database, peer_ids: ids, unsent_writes: unsent, lookup_failure: failure }, session) {
+function offlineText({ database, peer_ids: ids, unsent_writes: unsent, lookup_failure: failure, paused }, session) {
   const names =
     ids.length > 2 ? `the ${ids.length} other subscribers` : ids.map((id) => session.nameOf(id)).join(" and ");
   const writes = unsent === 0 ? "no writes" : plural(unsent, "write");
   const cause = failure ? ` (${failure})` : "";
-  return `${database}: ${names} ${ids.length === 1 ? "is" : "are"} offline${cause}; ${writes} ${unsent === 1 ? "is" : "are"} waiting`;
+  const ifPaused = ids.length === 1 ? "paused" : "offline or paused";
+  const state = paused ? ifPaused : "offline";
+  return `${database}: ${names} ${ids.length === 1 ? "is" : "are"} ${state}${cause}; ${writes} ${unsent === 1 ? "is" : "are"} waiting`;
 }
