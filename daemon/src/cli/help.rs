@@ -200,8 +200,8 @@ Example:
 
 pub(super) const WAIT: &str = "\
 On an edge replica, it waits until the fleet has confirmed the write, or without a dot the writes
-to all databases. On a standalone peer without a dot, it waits until --db has caught up with the other peers,
-and until another writer has this node's writes or, with none connected, the connected readers have.
+to all databases. On a standalone peer without a dot, it waits until --db, or else each shared database,
+has caught up, and until another writer has this node's writes or, with none connected, the connected readers have.
 So `kvdb wait --db notes --wait 10m && poweroff` stops a machine only after it has synced.
 
 --holders counts this node and connected peers that have the database open and report the write

@@ -3,14 +3,14 @@
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use kvdb::Dot;
+use kvdb::{DatabaseName, Dot};
 use kvdb_client::ClientError;
 use kvdb_client::api::internal::ReplicaProgress;
 
 use super::durations::duration;
 use super::failure::Failure;
 use super::output::{is_terminal, print, print_lines};
-use super::server_flags::ClientArgs;
+use super::server_flags::{DEFAULT_DATABASE, ServerArgs};
 use crate::limits::MAX_WAIT_MS;
 use crate::problem::Code;
 
@@ -30,16 +30,20 @@ pub(super) struct WaitArgs {
     /// How long to wait
     #[arg(long, value_name = "TIME", value_parser = duration, default_value = "5s")]
     pub(super) wait: Duration,
+    /// The database [default: `default`, or on a standalone peer without a dot all shared ones]
+    #[arg(long, env = "KVDB_DB", value_name = "NAME")]
+    pub(super) db: Option<DatabaseName>,
     #[command(flatten)]
-    pub(super) client: ClientArgs,
+    pub(super) server: ServerArgs,
 }
 
 /// `kvdb wait`
 pub(super) fn wait(args: &WaitArgs) -> Result<(), Failure> {
-    let database = args.client.database()?;
+    let name = args.db.clone().map_or_else(default_database, Ok)?;
+    let database = args.server.client()?.database(&name);
     let waited = match (&args.peer, args.dot) {
         (Some(peer), _) => {
-            args.client.server.one()?;
+            args.server.one()?;
             in_steps(args.wait, |time| database.wait_for_peer(peer, time))?
         }
         (None, Some(dot)) => {
@@ -55,9 +59,13 @@ pub(super) fn wait(args: &WaitArgs) -> Result<(), Failure> {
     print_lines(waited.holders.unwrap_or_default())
 }
 
+pub(super) fn default_database() -> Result<DatabaseName, Failure> {
+    DEFAULT_DATABASE.parse().map_err(Failure::bad_input)
+}
+
 fn wait_for_all(args: &WaitArgs) -> Result<(), Failure> {
     // Another replica's response would say nothing about this one.
-    let client = args.client.server.one()?.client()?;
+    let client = args.server.one()?.client()?;
     let began = Instant::now();
     let path = |time: Duration| format!("/v1/replica/wait?timeout_ms={}", time.as_millis());
     match in_steps(args.wait, |time| {

@@ -254,9 +254,9 @@ fn refusing_once(code: Code, then: Value) -> String {
 fn wait_can_exceed_the_limit_of_one_request() {
     let node = peer();
     stdout(&node, "share d");
+    stdout(&node, "wait --wait 2m");
     let put = node.db("PUT", "keys/a", b"1");
     let line = format!("wait --wait 2m {}", put.header("kvdb-dot").unwrap());
-    stdout(&node, "wait --wait 2m");
     stdout(&node, &line);
     let url = refusing_once(Code::NotCovered, json!({"covered": true}));
     let output = kvdb(&url, &words(&line), b"");

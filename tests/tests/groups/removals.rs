@@ -73,7 +73,7 @@ fn reader_says_that_it_has_refused_writes_until_every_writer_has_heard() {
     a.stop();
     start(&mut b);
     wait_keys(&[&reader, &b], "1");
-    ok(&reader, "wait --wait 1m");
+    fails(&reader, "wait --wait 1m", 3, "kvdb salvage --dismiss");
 }
 
 #[test]

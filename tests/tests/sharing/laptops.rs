@@ -153,8 +153,10 @@ fn repeated_import_succeeds_only_once_its_values_are_confirmed() {
 fn wait_needs_another_writer_or_else_the_connected_readers() {
     let [a, mut writer, reader] = peers();
     let ticket = run(&a, "share notes");
-    run(&a, "put /alone x");
     run(&a, "wait");
+    run(&a, "put /alone x");
+    let (code, error) = attempt(&a, "wait");
+    assert!(code == 3 && error.contains("only this node"), "{error}");
     subscribe(&writer, &ticket);
     subscribe(&reader, &run(&a, "share notes --read-only"));
     let has_sent = || {
@@ -293,6 +295,47 @@ fn wait_fails_if_the_group_refuses_the_waiting_writes() {
         std::thread::sleep(std::time::Duration::from_secs(3));
         start(&mut a);
         let (code, error) = waiting.join().unwrap();
-        assert!(code != 0 && error.contains("salvage/"), "{code}: {error}");
+        assert!(code == 3 && error.contains("salvage/"), "{code}: {error}");
     });
+    let (code, error) = attempt(&laptop, "wait --wait 1m");
+    assert_eq!(code, 3, "{error}");
+    let dismissal = error.rsplit("`kvdb ").next().unwrap();
+    run(&laptop, dismissal.trim_end_matches(['`', '\n']));
+    run(&laptop, "wait --wait 1m");
+}
+
+#[test]
+fn wait_without_a_database_covers_all_shared_ones() {
+    let [a, b] = peers();
+    subscribe(&b, &run(&a, "share notes"));
+    run(&a, "put /k x");
+    run(&a, "put /unshared x --db default");
+    run(&a, "db create parts --partitions 2 --partition-depth 1");
+    assert!(
+        output(&mut a.cli(&["wait", "--wait", "1m"]), "")
+            .status
+            .success()
+    );
+    run(&b, "get /k");
+    run(&a, "share photos");
+    run(&a, "put /k x --db photos");
+    let failed = output(&mut a.cli(&["wait", "--wait", "1m"]), "");
+    assert_eq!(failed.status.code(), Some(3));
+    assert!(String::from_utf8(failed.stderr).unwrap().contains("photos"));
+}
+
+#[test]
+fn wait_without_a_database_covers_one_that_is_shared_by_a_network_key() {
+    let [mut a, mut b] = [(); 2].map(|()| Node::new(program()).keyed());
+    start(&mut a);
+    start(b.bootstrap(&[a.peer]));
+    for node in [&a, &b] {
+        run(node, "db create notes");
+    }
+    run(&a, "put /sent x --require 2 --deadline 1m");
+    run(&b, "pause notes");
+    run(&a, "put /unsent x");
+    let failed = output(&mut a.cli(&["wait", "--wait", "2s"]), "");
+    assert_eq!(failed.status.code(), Some(3), "{failed:?}");
+    assert!(String::from_utf8(failed.stderr).unwrap().contains("notes"));
 }

@@ -99,7 +99,13 @@ pub(crate) fn assert_group(writers: &[&Node], readers: &[&Node]) {
         assert_refuses_writes(reader);
     }
     for node in &all {
-        run(node, "wait --wait 1m");
+        // A node reports the writes that it has set aside only once it has caught up.
+        let waited = harness::output(&mut node.cli(&["wait", "--wait=1m", "--db=notes"]), "");
+        let notes = String::from_utf8_lossy(&waited.stderr);
+        assert!(
+            waited.status.success() || notes.contains("kvdb salvage --dismiss"),
+            "{notes}"
+        );
     }
 }
 

@@ -6,15 +6,16 @@ use std::time::{Duration, Instant};
 use hoarder::internal::OBSTACLE_GRACE;
 use kvdb::DatabaseName;
 use kvdb_client::api::{DatabaseStats, Subscription, Waited};
-use kvdb_client::{Client, Document};
+use kvdb_client::{Client, ClientError, Document};
 
 use super::{labels, others};
 use crate::cli::failure::Failure;
 use crate::cli::output::{is_terminal, note, print};
 use crate::cli::progress::Progress;
+use crate::cli::shell::quote;
 use crate::cli::table::Count;
 use crate::cli::transfers::{self, LOG_INTERVAL};
-use crate::cli::wait::{WaitArgs, in_steps};
+use crate::cli::wait::{WaitArgs, default_database, in_steps};
 use crate::problem::Code;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -23,27 +24,77 @@ const SETTLING: Duration = Duration::from_secs(3);
 
 /// `kvdb wait` without a dot, on a node that is not an edge replica.
 pub(in crate::cli) fn wait(args: &WaitArgs, timeout: Duration) -> Result<(), Failure> {
-    let client = super::client(&args.client.server)?;
-    let name = &args.client.db;
+    let client = super::client(&args.server)?;
+    let began = Instant::now();
+    let left = || timeout.saturating_sub(began.elapsed());
+    let mut names = match &args.db {
+        Some(name) => vec![name.clone()],
+        None => in_steps(timeout, |_| shared_databases(&client))?,
+    };
+    if names.is_empty() {
+        names.push(default_database()?);
+    }
+    for name in &names {
+        wait_for_database(&client, name, left())?;
+    }
+    // The node may have left the database of a salvage file.
+    match args.db {
+        Some(_) => Ok(()),
+        None => check_none_set_aside(&client, None, left()),
+    }
+}
+
+fn is_shared(status: &Subscription) -> bool {
+    let has_peers = others(status).next().is_some() || status.state == "paused";
+    status.state != "left" && (status.has_tickets || has_peers)
+}
+
+/// The databases that this node shares by ticket, or with any peer that it knows.
+fn shared_databases(client: &Client) -> Result<Vec<DatabaseName>, ClientError> {
+    let mut shared = Vec::new();
+    let all = client.databases()?;
+    for name in all.iter().filter_map(|it| it.name.parse().ok()) {
+        match client.database(&name).subscription() {
+            Ok(status) if is_shared(&status) => shared.push(name),
+            Ok(_) => {}
+            // A partitioned database has no subscription.
+            Err(error) if error.code() == Some(Code::BadRequest) => {}
+            // This node shares none, and the wait for the default database says why.
+            Err(error) if matches!(error.code(), Some(Code::NoNetwork | Code::RouteNotFound)) => {
+                break;
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(shared)
+}
+
+fn wait_for_database(
+    client: &Client,
+    name: &DatabaseName,
+    timeout: Duration,
+) -> Result<(), Failure> {
     let began = Instant::now();
     let status = match in_steps(timeout, |_| client.database(name).subscription()) {
         Err(error) if matches!(error.code(), Some(Code::NoNetwork | Code::RouteNotFound)) => {
-            return Err(without_group(&client, error.code()));
+            return Err(without_group(client, error.code()));
         }
         status => status?,
     };
     let left = || timeout.saturating_sub(began.elapsed());
-    if status.refused_blocks > 0 {
-        note(format!(
-            "the group has refused {} write(s) in this copy, so they are not sent; the node undoes them, and saves their values in `salvage/` of its data directory",
-            status.refused_blocks
-        ));
-    }
     // If the node loses its right meanwhile, the wait for its writes fails, and says where they are.
     let had_unsent = status.right == "write" && status.unsent_blocks > 0;
-    let status = follow(&client, name, status, Some(left()))?;
-    let has_sent = (had_unsent || status.right == "write") && wait_sent(&client, name, left())?;
-    if status.has_tickets && others(&status).next().is_none() {
+    let status = follow(client, name, status, Some(left()))?;
+    check_none_set_aside(client, Some(name), left())?;
+    // A node that was admitted, but has never joined, refuses this one.
+    let is_alone = status.has_tickets && others(&status).all(|it| it.link == "refuses");
+    if is_alone && status.unsent_blocks > 0 {
+        return Err(Failure::retry(format!(
+            "no other node subscribes to {name}, so only this node has its writes; invite one with `kvdb share {name}`"
+        )));
+    }
+    let has_sent = (had_unsent || status.right == "write") && wait_sent(client, name, left())?;
+    if is_alone {
         note(format!(
             "no other node subscribes to {name}, so there was nothing to wait for"
         ));
@@ -57,6 +108,28 @@ pub(in crate::cli) fn wait(args: &WaitArgs, timeout: Duration) -> Result<(), Fai
         print(format!("OK (this node has caught up with {name}{sent})"))?;
     }
     Ok(())
+}
+
+/// Fails while a salvage file has values that this node has removed from the database, or from any, such as the writes that its group has refused.
+fn check_none_set_aside(
+    client: &Client,
+    name: Option<&DatabaseName>,
+    timeout: Duration,
+) -> Result<(), Failure> {
+    let all = in_steps(timeout, |_| client.salvage_files())?;
+    let Some(file) = all
+        .files
+        .iter()
+        .find(|file| name.is_none_or(|name| file.database == name.as_str()))
+    else {
+        return Ok(());
+    };
+    Err(Failure::retry(format!(
+        "the group of {} may lack the writes that this node has set aside in {}; import that file on a node that may write, or do without them, and then run `kvdb salvage --dismiss {}`",
+        file.database,
+        file.path,
+        quote(&file.name)
+    )))
 }
 
 /// Why a node cannot wait for a whole database.
