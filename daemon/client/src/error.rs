@@ -6,6 +6,7 @@ use serde::Deserialize;
 use thiserror::Error;
 use ureq::http::StatusCode;
 
+use crate::Written;
 use crate::limits::MAX_VALUE_BYTES;
 use crate::problem::{Code, Outcome, Problem};
 
@@ -53,6 +54,7 @@ pub struct ClientError {
     message: String,
     request: Option<Box<str>>,
     reason: Option<Box<str>>,
+    results: Box<[Result<Written, ClientError>]>,
     /// The attempt would fail again at this server until an operator acts.
     pub(crate) misconfigured: bool,
     /// The server has neither responded nor closed the connection, so it may still be working on the request.
@@ -73,6 +75,7 @@ impl ClientError {
             message: message.to_string(),
             request: None,
             reason: None,
+            results: Box::default(),
             misconfigured: false,
             is_silence: false,
             is_final: false,
@@ -170,6 +173,43 @@ impl ClientError {
         Self::unanswered(reads, message)
     }
 
+    /// Fails if any write of a `write_many` has failed. The error's outcome covers all of its writes.
+    pub(crate) fn check_writes(results: Vec<Result<Written, Self>>) -> Result<Vec<Written>, Self> {
+        let errors: Vec<&Self> = results
+            .iter()
+            .filter_map(|result| result.as_ref().err())
+            .collect();
+        let Some(first) = errors.first() else {
+            return results.into_iter().collect();
+        };
+        let count = |outcome: Outcome| errors.iter().filter(|it| it.outcome == outcome).count();
+        let total = results.len();
+        let absent = count(Outcome::NotWritten);
+        let unknown = count(Outcome::MaybeWritten);
+        let written = total - absent - unknown;
+        let outcome = if absent == total {
+            Outcome::NotWritten
+        } else if written == total {
+            Outcome::Written
+        } else {
+            Outcome::MaybeWritten
+        };
+        let failed = errors.len();
+        let cause = first.message.replace("; nothing was written", "");
+        let message = format!(
+            "{failed} of {total} writes failed ({written} written, {unknown} maybe written, {absent} not written); first error: {cause}"
+        );
+        let mut error = Self::new(message, outcome, errors.iter().all(|it| it.retry));
+        if errors.iter().all(|it| it.code() == first.code()) {
+            error.problem.clone_from(&first.problem);
+        }
+        if let Some(problem) = &mut error.problem {
+            problem.outcome = outcome;
+        }
+        error.results = results.into_boxed_slice();
+        Err(error)
+    }
+
     pub(crate) fn check_value(value: &[u8]) -> Result<(), Self> {
         Self::check_size(Code::ValueTooLong, "value", value.len(), MAX_VALUE_BYTES)
     }
@@ -218,6 +258,11 @@ impl ClientError {
     /// [`WriteOptions::request`](crate::WriteOptions::request) to learn the outcome.
     pub fn request(&self) -> Option<&str> {
         self.request.as_deref()
+    }
+
+    /// The result of each op of a failed [`write_many`](crate::Database::write_many), in order. Empty for other errors.
+    pub fn results(&self) -> &[Result<Written, Self>] {
+        &self.results
     }
 
     /// Records the request id in a URL or query, if the write may exist.

@@ -16,15 +16,18 @@ use crate::{ClientError, Database, WriteOptions, Written, new_request};
 const MAX_PAGE_BYTES: usize = 1 << 20;
 
 impl Database {
-    /// Applies any number of ops in few requests, neither atomically nor in order. Check the result of every op.
+    /// Applies any number of ops in few requests, neither atomically nor in order.
     ///
     /// # Errors
-    /// If an option of a single write is set: `condition`, `seen`, `ttl` or `request`. Nothing is sent then.
+    /// If any op fails. [`ClientError::results`] then has the result of each. The error's outcome is `NotWritten` if no op
+    /// was written, `Written` if all were, and otherwise `MaybeWritten`.
+    ///
+    /// Also if an option of a single write is set: `condition`, `seen`, `ttl` or `request`. Nothing is sent then.
     pub fn write_many(
         &self,
         ops: &[BatchOp],
         options: &WriteOptions,
-    ) -> Result<Vec<Result<Written, ClientError>>, ClientError> {
+    ) -> Result<Vec<Written>, ClientError> {
         let client = self.client();
         let mut writes = Writes::new(ops, options)?;
         while let Some(query) = writes.next_page() {
@@ -42,7 +45,7 @@ impl Database {
                 break;
             }
         }
-        Ok(writes.into_results())
+        writes.finish()
     }
 }
 
@@ -164,8 +167,8 @@ impl Writes {
         page.find_map(|write| write.result.as_ref().ok()?.served_by.as_deref())
     }
 
-    pub(crate) fn into_results(self) -> Vec<Result<Written, ClientError>> {
-        self.all.into_iter().map(|write| write.result).collect()
+    pub(crate) fn finish(self) -> Result<Vec<Written>, ClientError> {
+        ClientError::check_writes(self.all.into_iter().map(|write| write.result).collect())
     }
 }
 

@@ -133,8 +133,8 @@ fn writes_move_to_the_holder() {
         let write = || match route {
             "put" => database.put(&key("/a"), b"", &options),
             _ => database
-                .write_many(std::slice::from_ref(&op), &options)?
-                .remove(0),
+                .write_many(std::slice::from_ref(&op), &options)
+                .map(|mut written| written.remove(0)),
         };
         until(|| write().unwrap(), |_| was_called(&holder));
         assert!(was_called(&other));

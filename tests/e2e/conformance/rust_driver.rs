@@ -637,10 +637,8 @@ impl Driver {
             "write_many" => {
                 let ops = request.0["ops"].as_array().unwrap().iter();
                 let ops: Vec<_> = ops.map(|op| self.batch_op(Request(op))).collect();
-                let results = call!(db, write_many(&ops, &request.write()))?.into_iter();
-                return Ok(results
-                    .map(|result| result.map_or_else(|error| describe(&error), |it| json!(it)))
-                    .collect());
+                let written = call!(db, write_many(&ops, &request.write()))?;
+                return Ok(json!(written));
             }
             "put_all" => return put_all(db, request.get("keys").unwrap()).await,
             "batch" => {
@@ -731,10 +729,14 @@ fn describe(error: &ClientError) -> Value {
         let reason = failed.current.as_ref().map_or("absent", |_| "changed");
         (failed.key, reason, failed.current)
     });
+    let results = error.results().iter();
+    let results: Vec<Value> = results
+        .map(|result| result.as_ref().map_or_else(describe, |it| json!(it)))
+        .collect();
     json!({
         "kind": kind, "code": error.code(), "outcome": error.outcome, "retry": error.retry,
         "request": error.request(), "message": error.to_string(), "condition": condition,
-        "final": error.is_final(), "reason": error.reason(),
+        "final": error.is_final(), "reason": error.reason(), "results": results,
     })
 }
 

@@ -215,7 +215,7 @@ impl AsyncDatabase {
         &self,
         ops: &[BatchOp],
         options: &WriteOptions,
-    ) -> Result<Vec<Result<Written, ClientError>>, ClientError> {
+    ) -> Result<Vec<Written>, ClientError> {
         let options = &self.defaults.write(options);
         let writes = Mutex::new(Writes::new(ops, options)?);
         let pending = &writes;
@@ -248,7 +248,7 @@ impl AsyncDatabase {
                 break;
             }
         }
-        Ok(writes.into_inner().into_results())
+        writes.into_inner().finish()
     }
 
     /// Deletes all keys below a prefix. A failed call may have deleted some of them.

@@ -100,16 +100,13 @@ fn put(database: &AsyncDatabase, name: &str) -> JoinHandle<Result<Written, Clien
 fn delete_many<const N: usize>(
     database: &AsyncDatabase,
     keys: [&str; N],
-) -> JoinHandle<[Result<Written, ClientError>; N]> {
+) -> JoinHandle<Result<Vec<Written>, ClientError>> {
     let ops = keys.map(|key| BatchOp {
         delete: Some(key.to_owned()),
         ..BatchOp::default()
     });
     let database = database.clone();
-    tokio::spawn(async move {
-        let results = database.write_many(&ops, &WriteOptions::default()).await;
-        results.unwrap().try_into().unwrap()
-    })
+    tokio::spawn(async move { database.write_many(&ops, &WriteOptions::default()).await })
 }
 
 fn written(dot: &str) -> Value {
@@ -133,7 +130,9 @@ fn only_failed_writes_are_retried_and_keep_their_ids() {
         let retry = server.expect("write-many").await;
         assert_eq!(retry.items("writes"), writes[1..2]);
         retry.results(&[error(Code::Dropped)]);
-        let [a, b, c] = call.await.unwrap();
+        let failure = call.await.unwrap().unwrap_err();
+        assert_eq!(failure.outcome, Outcome::MaybeWritten);
+        let [a, b, c]: [_; 3] = failure.results().to_vec().try_into().unwrap();
         assert_eq!(a.unwrap().dot.unwrap(), "1");
         assert_eq!(b.unwrap_err().outcome, Outcome::MaybeWritten);
         assert_eq!(c.unwrap_err().outcome, Outcome::NotWritten);
@@ -147,8 +146,10 @@ fn missing_results_leave_writes_unknown() {
         let database = open(&server.client());
         let call = delete_many(&database, ["/a", "/b"]);
         server.expect("write-many").await.results(&[written("1")]);
-        for result in call.await.unwrap() {
-            assert_eq!(result.unwrap_err().outcome, Outcome::MaybeWritten);
+        let failure = call.await.unwrap().unwrap_err();
+        assert_eq!(failure.results().len(), 2);
+        for result in failure.results() {
+            assert_eq!(result.as_ref().unwrap_err().outcome, Outcome::MaybeWritten);
         }
     });
 }
