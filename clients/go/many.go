@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"net/http"
 	"net/url"
@@ -98,7 +99,8 @@ func (w *singleWrite) fail(err *Error) {
 
 // WriteMany applies any number of ops in few requests, neither atomically nor in order. It takes [Durability] and [Deadline].
 //
-// It returns a result for each op, and the error of the first that failed; others may have been written.
+// It returns a result for each op, and also an error if any op failed. That error matches [ErrMaybeWritten] unless no op
+// was written.
 // If an argument is invalid, it sends nothing and returns no results.
 func (c *Client) WriteMany(ctx context.Context, ops []Op, options ...Option) ([]WriteResult, error) {
 	params, err := collect(options, "durability deadline_ms")
@@ -140,12 +142,43 @@ func (c *Client) WriteMany(ctx context.Context, ops []Op, options ...Option) ([]
 		}
 		break
 	}
+	return results, checkWrites(results)
+}
+
+// checkWrites returns an error if any write has failed. Its outcome covers all writes.
+func checkWrites(results []WriteResult) error {
+	var failures []*Error
 	for _, result := range results {
 		if result.Err != nil {
-			return results, result.Err
+			failures = append(failures, asError(result.Err))
 		}
 	}
-	return results, nil
+	if len(failures) == 0 {
+		return nil
+	}
+	first := failures[0]
+	err := &Error{Code: first.Code, Outcome: MaybeWritten, Retry: true}
+	outcomes := map[Outcome]int{Written: len(results) - len(failures)}
+	for _, failure := range failures {
+		outcomes[failure.Outcome]++
+		err.Retry = err.Retry && failure.Retry
+		if failure.Code != first.Code {
+			err.Code = ""
+		}
+	}
+	switch len(results) {
+	case outcomes[NotWritten]:
+		err.Outcome = NotWritten
+	case outcomes[Written]:
+		err.Outcome = Written
+	}
+	if errors.Is(err, ErrConditionFailed) {
+		err.Key, err.Reason, err.Current = first.Key, first.Reason, first.Current
+	}
+	// Wrapping the first error itself would let errors.Is take its outcome for that of the call.
+	err.cause = fmt.Errorf("%d of %d writes failed (%d written, %d maybe written, %d not written); first error: %w",
+		len(failures), len(results), outcomes[Written], outcomes[MaybeWritten], outcomes[NotWritten], first.cause)
+	return err
 }
 
 func pageLength(writes []*singleWrite) int {

@@ -344,7 +344,8 @@ def test_many_calls_are_split_into_requests_and_a_prefix_is_deleted(user: User) 
     data = {user.key(f"many/{index}"): LARGE * 8 if index < 3 else b"%d" % index for index in range(270)}
     dot = db("put", user.key("many"), b"kept")["dot"]
     refused = [put_op(user.key("many"), b"", if_absent=True), put_op("/elsewhere", b"")]
-    taken, forbidden, *written = db("write_many", ops=[*refused, *map(put_op, data, data.values(), strict=True)])
+    ops = [*refused, *map(put_op, data, data.values(), strict=True)]
+    taken, forbidden, *written = db.fails("write_many", ops=ops).results
     assert_refused(CallError(forbidden), "forbidden")
     assert taken["condition"] == [user.key("many"), "changed", dot]
     absent, *found = db("get_many", keys=[user.key(), *data])
@@ -354,6 +355,30 @@ def test_many_calls_are_split_into_requests_and_a_prefix_is_deleted(user: User) 
     assert (db("get_many", keys=[]), db("write_many", ops=[])) == ([], [])
     assert db("delete_prefix", user.key("many")) == len(data)
     assert values(db("list", user.prefix)) == {user.key("many"): b"kept"}
+
+
+def test_error_of_many_writes_says_whether_any_was_written(user: User) -> None:
+    db = user.connect(token=user.fleet.create_token(user.prefix[1:], database="default", prefix=user.prefix))
+    dot = db("put", user.key(), b"kept")["dot"]
+    taken = put_op(user.key(), b"", if_absent=True)
+    forbidden = put_op("/elsewhere", b"")
+    assert_refused(db.fails("write_many", ops=[forbidden, forbidden]), "forbidden")
+    assert_refused(db.fails("write_many", ops=[taken, forbidden]), None)
+    error = db.fails("write_many", ops=[taken])
+    assert_refused(error, "condition_failed")
+    assert error.condition == [user.key(), "changed", dot]
+
+    error = db.fails("write_many", ops=[taken, put_op(user.key("new"), b"")])
+    assert (error.kind, error.outcome, error.retry, error.request) == ("maybe_written", "maybe_written", False, None)
+    assert "1 of 2 writes failed (1 written, 0 maybe written, 1 not written); first error: the cond" in error.message
+    assert "nothing was written" not in error.message
+    assert error.results[1]["dot"] == db("get", user.key("new"))["dot"]
+
+    problem = {"type": "", "title": "", "detail": "", "code": "no_answer", "status": 504, "retry": True}
+    response = json.dumps({"results": [{"error": problem | {"outcome": "written"}}]}).encode()
+    with Proxy(user.fleet.admin, response) as proxy:
+        error = user.connect([proxy.url], retry_ms=0).fails("write_many", ops=[taken])
+    assert (error.kind, error.outcome, error.retry) == ("maybe_written", "written", True)
 
 
 def test_replica_reports_its_backlog_and_waits_until_it_is_sent(users: list[User], cluster: Cluster) -> None:
@@ -773,12 +798,12 @@ def test_each_of_many_writes_has_its_own_retries_and_outcome(user: User) -> None
     ops = [put_op(user.key(name), b"v", if_absent=True) for name in "ab"]
     mixed = json.dumps({"results": [refusal("forbidden", 403), refusal("queue_full", 429)]}).encode()
     with Proxy(user.fleet.admin, "lose_response", mixed) as proxy:
-        refused, written = user.connect([proxy.url])("write_many", ops=ops)
+        refused, written = user.connect([proxy.url]).fails("write_many", ops=ops).results
     first, second, repeated = (request for request, _ in proxy.writes)
     assert (refused["kind"], refused["request"], repeated) == ("maybe_written", first, second)
     assert written["dot"] == user.connect()("get", user.key("b"))["dot"]
     with Proxy(user.fleet.admin, b"no results") as proxy:
-        results = user.connect([proxy.url], retry_ms=0)("write_many", ops=ops * 129)
+        results = user.connect([proxy.url], retry_ms=0).fails("write_many", ops=ops * 129).results
     assert [result["outcome"] for result in results] == ["maybe_written"] * 256 + ["not_written"] * 2
 
 
@@ -799,7 +824,7 @@ def fail_condition_twice(user: User, op: str, **options: Any) -> CallError:
         if op == "put":
             error = db.fails(op, user.key(), b"v", if_absent=True, **options)
         else:
-            error = CallError(db(op, ops=[put_op(user.key(), b"v", if_absent=True)], **options)[0])
+            error = CallError(db.fails(op, ops=[put_op(user.key(), b"v", if_absent=True)], **options).results[0])
     lost, repeated = (request for request, _ in proxy.writes)
     assert lost == repeated is not None
     # The Rust client reports the id only of a write that may exist.
@@ -827,7 +852,8 @@ def test_412_of_an_older_server_is_not_final(user: User) -> None:
     problem = {"type": "", "title": "", "detail": "", "outcome": "not_written", "retry": False}
     response = json.dumps({"results": [{"error": problem | {"code": "condition_failed", "status": 412}}]}).encode()
     with Proxy(user.fleet.admin, "lose_response", response) as proxy:
-        (result,) = user.connect([proxy.url])("write_many", ops=[put_op(user.key(), b"v", if_absent=True)])
+        error = user.connect([proxy.url]).fails("write_many", ops=[put_op(user.key(), b"v", if_absent=True)])
+    (result,) = error.results
     assert (result["kind"], result["code"], result["final"]) == ("maybe_written", "condition_failed", False)
 
 
@@ -862,7 +888,7 @@ def test_change_held_for_longer_than_max_delay_has_no_effect(user: User) -> None
         proxy.health = "forward"
         db = user.connect([proxy.url], max_delay_ms=500, retry_ms=0)
         errors = [db.fails("put", user.key(), b"late"), db.fails("delete_prefix", user.prefix)]
-        errors += map(CallError, db("write_many", ops=[put_op(user.key(), b"late")]))
+        errors.append(db.fails("write_many", ops=[put_op(user.key(), b"late")]))
         for error in errors:
             assert (error.code, error.outcome, error.retry) == ("not_ready", "not_written", True), error
         assert user.stored() == b"old"
@@ -920,7 +946,7 @@ def test_oversized_writes_are_refused_before_they_are_sent(user: User) -> None:
         db, ops = user.connect([proxy.url]), [put_op(user.key(), bytes(6 << 20))]
         assert_refused(db.fails("put", user.key(), bytes((1 << 20) + 1)), "value_too_long")
         assert_refused(db.fails("batch", ops=ops), "body_too_long")
-        refused, written = db("write_many", ops=[*ops, put_op(user.key(), b"v")])
+        refused, written = db.fails("write_many", ops=[*ops, put_op(user.key(), b"v")]).results
         assert_refused(CallError(refused), "body_too_long")
         assert (len(proxy.writes), bool(written["dot"])) == (1, True)
     # The server refuses this one before it has read the body.
@@ -1084,7 +1110,7 @@ def test_deadline_ends_a_call_that_gets_no_response(users: list[User], fleet: Fl
             db, key = user.connect([proxy.url], retry_ms=HOUR_MS), user.key("stuck")
             error = db.fails("put", key, b"", deadline_ms=1000)
             assert (error.kind, error.retry, bool(error.request)) == ("maybe_written", True, True)
-            results = db("write_many", ops=[put_op(key, b"")] * 257, deadline_ms=1000)
+            results = db.fails("write_many", ops=[put_op(key, b"")] * 257, deadline_ms=1000).results
             assert [result["outcome"] for result in results] == ["maybe_written"] * 256 + ["not_written"]
             errors = [db.fails(op, key, deadline_ms=100) for op in ("get", "list")]
             errors.append(db.fails("get_many", keys=[key], deadline_ms=100))

@@ -3,7 +3,6 @@
 import { type Call, type ChangeOptions, jsonBody, type ReadOptions, type WriteOptions } from "./call.js";
 import { download, type FileVersion, type GetFileOptions, type WritePiece } from "./download.js";
 import { type Bytes, encodeText } from "./encoding.js";
-import type { KvdbError } from "./errors.js";
 import { type FileInfo, filePages, type RemovedFile, removeFile } from "./files.js";
 import * as groups from "./groups.js";
 import * as keys from "./keys.js";
@@ -131,8 +130,11 @@ export class Client {
     return keys.write(this.#transport, { method: "POST", route: "batch", body }, options);
   }
 
-  /** Applies any number of ops, neither atomically nor in order. A failed op has its error in place of a result. */
-  async writeMany(ops: Iterable<Op>, options: ChangeOptions = {}): Promise<(Written | KvdbError)[]> {
+  /**
+   * Applies any number of ops, neither atomically nor in order. If any op fails, it throws a `KvdbError` whose `results`
+   * has the result or error of each op. That is a `MaybeWritten` unless no op was written.
+   */
+  async writeMany(ops: Iterable<Op>, options: ChangeOptions = {}): Promise<Written[]> {
     return writeMany(this.#transport, ops, options);
   }
 

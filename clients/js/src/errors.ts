@@ -1,5 +1,7 @@
 /** Errors of calls. An invalid argument throws a `TypeError` or `RangeError` instead, before anything is sent. */
 
+import type { Written } from "./model.js";
+
 export type Outcome = "not_written" | "maybe_written" | "written";
 
 type Details = Partial<Pick<KvdbError, "code" | "outcome" | "retry" | "request" | "final" | "reason">>;
@@ -31,6 +33,8 @@ export class KvdbError extends Error {
   readonly final: boolean;
   /** Why a sharing call was refused, such as `expired_ticket`, or null. See docs/reference/errors.md. */
   readonly reason: string | null;
+  /** The result or error of each op of a failed `writeMany`, in order. Empty for other calls. */
+  results: readonly (Written | KvdbError)[] = [];
 
   constructor(message: string, details: Details = {}) {
     super(message);

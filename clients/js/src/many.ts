@@ -2,7 +2,15 @@
 
 import { type ChangeOptions, changing, jsonBody, newRequest, reading, type ReadOptions } from "./call.js";
 import { encodeText } from "./encoding.js";
-import { conclude, fromProblem, isTemporary, KvdbError, type Problem } from "./errors.js";
+import {
+  conclude,
+  ConditionFailed,
+  fromProblem,
+  isTemporary,
+  KvdbError,
+  MaybeWritten,
+  type Problem,
+} from "./errors.js";
 import {
   checkedKey,
   checkedList,
@@ -80,11 +88,32 @@ function* pages(writes: Write[]): Generator<Write[]> {
   if (page.length) yield page;
 }
 
-export async function writeMany(
-  transport: Transport,
-  ops: Iterable<Op>,
-  options: ChangeOptions,
-): Promise<(Written | KvdbError)[]> {
+/** Throws if any write has failed. The error's outcome covers all writes. */
+function checkWrites(results: (Written | KvdbError)[]): Written[] {
+  const errors = results.filter((result) => result instanceof KvdbError);
+  const [first] = errors;
+  if (!first) return results as Written[];
+  const total = results.length;
+  const absent = errors.filter((error) => error.outcome === "not_written").length;
+  const unknown = errors.filter((error) => error.outcome === "maybe_written").length;
+  const written = total - absent - unknown;
+  const counts = `${written} written, ${unknown} maybe written, ${absent} not written`;
+  const cause = first.message.replace("; nothing was written", "");
+  const message = `${errors.length} of ${total} writes failed (${counts}); first error: ${cause}`;
+  const code = errors.every((error) => error.code === first.code) ? first.code : null;
+  const retry = errors.every((error) => error.retry);
+  if (absent < total) {
+    const outcome = written === total ? "written" : "maybe_written";
+    throw Object.assign(new MaybeWritten(message, { code, outcome, retry }), { results });
+  }
+  if (code && first instanceof ConditionFailed) {
+    const { key, reason, current } = first;
+    throw Object.assign(new ConditionFailed(message, { code, retry }), { key, reason, current, results });
+  }
+  throw Object.assign(new KvdbError(message, { code, retry }), { results });
+}
+
+export async function writeMany(transport: Transport, ops: Iterable<Op>, options: ChangeOptions): Promise<Written[]> {
   const writes = checkedList(ops, "the ops").map((op) => new Write(op));
   const shared = changing(options, {});
   for (let pending of pages(writes)) {
@@ -119,5 +148,5 @@ export async function writeMany(
       throw error;
     }
   }
-  return writes.map((write) => write.result);
+  return checkWrites(writes.map((write) => write.result));
 }

@@ -39,11 +39,11 @@ function encode(result) {
 }
 
 function describe(error) {
-  const { code, outcome, retry, final, request, message, reason } =
+  const { code, outcome, retry, final, request, message, reason, results } =
     error instanceof KvdbError ? error : new KvdbError(error.message);
   const condition = error instanceof ConditionFailed ? [error.key, error.reason, error.current] : null;
   const kind = condition ? "condition_failed" : error instanceof MaybeWritten ? "maybe_written" : "other";
-  return { kind, code, outcome, retry, final, request, message, condition, reason };
+  return { kind, code, outcome, retry, final, request, message, condition, reason, results };
 }
 
 /** Node's own `fetch` takes no certificates. */

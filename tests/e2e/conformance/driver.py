@@ -1,8 +1,8 @@
 """Runs a client library in a driver process.
 
 To add a language, write a driver and list it in `commands`. A driver reads one JSON request per line from stdin, and writes
-`{"ok": RESULT}` or `{"error": {kind, code, outcome, retry, final, request, message, condition, reason}}` before it
-reads the next. `reason` says why a sharing call was refused.
+`{"ok": RESULT}` or `{"error": {kind, code, outcome, retry, final, request, message, condition, reason, results}}` before it
+reads the next. `reason` says why a sharing call was refused. `results` has a {dot} or an error for each op of a `write_many`.
 `condition` is null or `[key, reason, current]`. `kind` is the class that the library's users would test for:
 `condition_failed`, `maybe_written` or `other`.
 
@@ -17,7 +17,7 @@ A request has an `op`, and `on` names the object to call. A result with a `handl
 | | list: key after reverse READ | [ENTRY] |
 | | scan: as list, and start limit keys_only delimiter regex paged | [[key or prefix, size, value as text]] |
 | | head: key READ; get_many: keys READ | [dot, size, expires_ms] or null; [{value, dot} or null] |
-| | write_many: ops; delete_prefix: key | [{dot} or an error]; the number of keys |
+| | write_many: ops; delete_prefix: key | [{dot}]; the number of keys |
 | | backlog: timeout_ms, with which it waits | {unsent_writes, offline_seconds, excluded_writes, dropped_values} |
 | | churn: key limit | That often, ends a watch at once, and cancels calls ever later |
 | | put: key value ttl_ms if_absent if_match seen WRITE | {dot, confirmed} |
@@ -117,6 +117,7 @@ class CallError(Exception):
         self.message: str = error["message"]
         self.condition: list[str | None] | None = error["condition"]
         self.reason: str | None = error["reason"]
+        self.results: list[dict[str, Any]] = error["results"]
 
 
 class Driver:

@@ -187,8 +187,7 @@ async def execute(op: str, on: Any, given: dict[str, Any]) -> Any:
             entry = await done(on.head(**given))
             return entry and [entry.dot, entry.size, entry.expires_ms]
         case "write_many":
-            results = await done(on.write_many(map(batch_op, given.pop("ops")), **given))
-            return [describe(result) if isinstance(result, kvdb.Error) else result for result in results]
+            return await done(on.write_many(map(batch_op, given.pop("ops")), **given))
         case "trash":
             entries = await collect(on.trash(given.pop("key"), **given))
             return [
@@ -267,6 +266,7 @@ def describe(error: Exception) -> dict[str, Any]:
         "message": str(known),
         "reason": known.reason,
         **vars(known),
+        "results": [describe(result) if isinstance(result, kvdb.Error) else result for result in known.results],
     }
 
 

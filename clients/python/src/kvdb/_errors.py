@@ -3,7 +3,10 @@
 import json
 import re
 import ssl
+from collections.abc import Sequence
 from typing import Any, Literal
+
+from ._model import Written
 
 Outcome = Literal["not_written", "maybe_written", "written"]
 # The server's messages name the flags of the CLI.
@@ -29,9 +32,11 @@ class Error(Exception):
         request: The request id of a write. Repeating the write with it takes effect at most once.
         final: Whether a condition failed and no attempt with this request id can take effect, even an unanswered one.
         reason: Why a sharing call was refused, such as `expired_ticket`, or None. See `docs/reference/errors.md`.
+        results: The result or error of each op of a failed `write_many`, in order. Empty for other calls.
     """
 
     reason: str | None = None
+    results: Sequence[Written | Error] = ()
 
     def __init__(
         self,

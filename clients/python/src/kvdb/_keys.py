@@ -275,10 +275,11 @@ class Keys:
 
     async def write_many(
         self, ops: Iterable[Put | Delete], *, durability: str | None = None, deadline: Duration | None = None
-    ) -> Sequence[Written | Error]:
+    ) -> Sequence[Written]:
         """Applies any number of ops in few requests, neither atomically nor in order.
 
-        A failed op does not raise: its `Error` is returned in its place, so check every result.
+        If any op fails, it raises an `Error` whose `results` has the result or error of each op. That is a `MaybeWritten`
+        unless no op was written.
         """
         params = option_params(WriteOptions(durability=durability, deadline=deadline), WriteOptions)
         return await write_all(self._transport, [Write(op, new_request()) for op in ops], params)

@@ -4,7 +4,7 @@ import json
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
-from ._errors import Error, final, from_problem
+from ._errors import ConditionFailed, Error, MaybeWritten, final, from_problem
 from ._model import Delete, Put, Written, decode_written, encode_op
 from ._server import Response, Server
 from ._transport import JSON, Call, Params, Transport
@@ -41,7 +41,36 @@ def pages(writes: Sequence[Write]) -> Iterator[list[Write]]:
         yield page
 
 
-async def write_all(transport: Transport, writes: Sequence[Write], params: Params) -> Sequence[Written | Error]:
+def check_writes(results: Sequence[Written | Error]) -> Sequence[Written]:
+    """Raises if any write has failed. The error's outcome covers all writes."""
+    errors = [result for result in results if isinstance(result, Error)]
+    if not errors:
+        return [result for result in results if isinstance(result, Written)]
+    first = errors[0]
+    total = len(results)
+    absent = sum(error.outcome == "not_written" for error in errors)
+    unknown = sum(error.outcome == "maybe_written" for error in errors)
+    written = total - absent - unknown
+    counts = f"{written} written, {unknown} maybe written, {absent} not written"
+    cause = str(first).replace("; nothing was written", "")
+    message = f"{len(errors)} of {total} writes failed ({counts}); first error: {cause}"
+    code = first.code if all(error.code == first.code for error in errors) else None
+    retry = all(error.retry for error in errors)
+    failure: Error
+    if absent < total:
+        failure = MaybeWritten(message, code, "written" if written == total else "maybe_written", retry)
+    elif code and isinstance(first, ConditionFailed):
+        failure = ConditionFailed(message, code, retry=retry)
+        failure.key = first.key
+        failure.reason = first.reason
+        failure.current = first.current
+    else:
+        failure = Error(message, code, retry=retry)
+    failure.results = results
+    raise failure
+
+
+async def write_all(transport: Transport, writes: Sequence[Write], params: Params) -> Sequence[Written]:
     pending: list[Write] = []
 
     async def read(response: Response) -> list[tuple[Write, Written | Error]]:
@@ -76,4 +105,4 @@ async def write_all(transport: Transport, writes: Sequence[Write], params: Param
             pending[:] = page
             headers = JSON | transport.name_process()
             await transport.retry(call(), attempt)
-    return [write.result for write in writes]
+    return check_writes([write.result for write in writes])

@@ -413,14 +413,14 @@ func (r request) onClient(db *kvdb.Client) (any, error) {
 		return entries, err
 	case "write_many":
 		results, err := db.WriteMany(ctx, r.ops(), r.options()...)
-		if results == nil {
-			return nil, err
-		}
 		shown := make([]any, len(results))
 		for index, each := range results {
-			if shown[index], err = written(each.Result, each.Err); err != nil {
-				shown[index] = describe(err)
+			if shown[index], _ = written(each.Result, nil); each.Err != nil {
+				shown[index] = describe(each.Err)
 			}
+		}
+		if err != nil {
+			return nil, failedWrites{err, shown}
 		}
 		return shown, nil
 	case "trash":
@@ -611,6 +611,14 @@ func readEveryWay(db *kvdb.Client, key string) (entries []kvdb.Entry) {
 	return entries
 }
 
+// failedWrites is the error of WriteMany, with the results that the call returned beside it.
+type failedWrites struct {
+	error
+	results []any
+}
+
+func (f failedWrites) Unwrap() error { return f.error }
+
 func describe(err error) object {
 	var known *kvdb.Error
 	if !errors.As(err, &known) {
@@ -626,10 +634,14 @@ func describe(err error) object {
 	if known.Key != "" {
 		condition = []any{known.Key, known.Reason, orNull(known.Current)}
 	}
+	results := []any{}
+	if failed, ok := errors.AsType[failedWrites](err); ok {
+		results = failed.results
+	}
 	return object{
 		"kind": kind, "code": orNull(known.Code), "outcome": known.Outcome, "condition": condition,
 		"retry": known.Retry, "request": orNull(known.Request), "message": known.Error(),
-		"final": known.Final, "reason": orNull(string(known.Reason)),
+		"final": known.Final, "reason": orNull(string(known.Reason)), "results": results,
 	}
 }
 
