@@ -82,6 +82,14 @@ def run(*command: str | Path, cwd: Path | None = None, **variables: str) -> str:
     return done.stdout
 
 
+def certificate(directory: Path, name: str, *options: str) -> tuple[str, str]:
+    """Creates a certificate with these options of `openssl req`, and returns its path and that of its key."""
+    cert, key = f"{directory}/{name}.pem", f"{directory}/{name}.key"
+    command = ["req", "-x509", "-noenc", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256"]
+    run(program("openssl"), *command, "-subj", f"/CN={name}", "-out", cert, "-keyout", key, *options)
+    return cert, key
+
+
 class Api:
     """The HTTP API of a node, directly or through a proxy."""
 

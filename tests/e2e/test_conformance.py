@@ -23,7 +23,19 @@ from typing import Any
 
 import pytest
 
-from cluster import ADMIN_TOKEN, BINARY, ENVIRONMENT, ROOT, TIMEOUT, Cluster, Node, program, run, wait_until
+from cluster import (
+    ADMIN_TOKEN,
+    BINARY,
+    ENVIRONMENT,
+    ROOT,
+    TIMEOUT,
+    Cluster,
+    Node,
+    certificate,
+    program,
+    run,
+    wait_until,
+)
 from conformance.driver import LANGUAGES, CallError, Driver, Remote, commands, javascript_command
 from conformance.faults import Action, Fault, Fleet, Member, Proxy, Relay, frozen
 from conformance.packages import Packages
@@ -677,16 +689,10 @@ def test_token_limits_apply_and_revocation_ends_a_watch(user: User) -> None:
 
 
 def test_tls_verifies_both_sides(users: list[User], cluster: Cluster, tmp_path: Path) -> None:
-    def certificate(name: str, *options: str) -> tuple[str, str]:
-        cert, key = f"{tmp_path}/{name}.pem", f"{tmp_path}/{name}.key"
-        command = ["req", "-x509", "-noenc", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256"]
-        run(program("openssl"), *command, "-subj", f"/CN={name}", "-out", cert, "-keyout", key, *options)
-        return cert, key
-
-    ca, ca_key = certificate("ca", "-addext", "keyUsage=critical,keyCertSign")
+    ca, ca_key = certificate(tmp_path, "ca", "-addext", "keyUsage=critical,keyCertSign")
     signed = ["-CA", ca, "-CAkey", ca_key, "-addext", "basicConstraints=CA:FALSE"]
-    server_cert, server_key = certificate("server", *signed, "-addext", "subjectAltName=IP:127.0.0.1")
-    cert, cert_key = certificate("client", *signed)
+    server_cert, server_key = certificate(tmp_path, "server", *signed, "-addext", "subjectAltName=IP:127.0.0.1")
+    cert, cert_key = certificate(tmp_path, "client", *signed)
     node = cluster.add(ADMIN_TOKEN)
     node.flags += ["--single", "--http-tls-cert", server_cert, "--http-tls-key", server_key, "--http-tls-client-ca", ca]
     node.start()

@@ -17,8 +17,21 @@ from typing import Any
 import pytest
 
 import manual
-from cluster import BINARY, ENVIRONMENT, ROOT, TIMEOUT, Api, Cluster, is_listening, program, run, wait_until
-from conformance.faults import frozen
+from cluster import (
+    BINARY,
+    ENVIRONMENT,
+    ROOT,
+    TIMEOUT,
+    Api,
+    Cluster,
+    Node,
+    certificate,
+    is_listening,
+    program,
+    run,
+    wait_until,
+)
+from conformance.faults import Forwarder, frozen
 from conformance.packages import NODE_TOOLS, Packages
 
 LOOPBACK = {"listen": "127.0.0.1:0", "settings": "p2p.mdns = false"}
@@ -252,12 +265,15 @@ def test_example_of_the_manual_prints_its_output(
     assert output == manual.code("clients/javascript.md", "text")[index]
 
 
+def use_proxy(monkeypatch: pytest.MonkeyPatch, scheme: str, address: str) -> None:
+    for name, value in {"NODE_USE_ENV_PROXY": "1", f"{scheme}_proxy": f"http://{address}", "no_proxy": ""}.items():
+        monkeypatch.setitem(ENVIRONMENT, name, value)
+        monkeypatch.setitem(ENVIRONMENT, name.upper(), value)
+
+
 def test_clients_of_a_peer_use_no_web_proxy(launch: Launch, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.create_server(("127.0.0.1", 0)) as proxy:
-        address = f"http://127.0.0.1:{proxy.getsockname()[1]}"
-        for name, value in {"NODE_USE_ENV_PROXY": "1", "http_proxy": address, "no_proxy": ""}.items():
-            monkeypatch.setitem(ENVIRONMENT, name, value)
-            monkeypatch.setitem(ENVIRONMENT, name.upper(), value)
+        use_proxy(monkeypatch, "http", f"127.0.0.1:{proxy.getsockname()[1]}")
         application = launch()
         application.start(tmp_path / "data")
         assert (
@@ -271,6 +287,52 @@ def test_clients_of_a_peer_use_no_web_proxy(launch: Launch, tmp_path: Path, monk
         # The settings are in effect.
         application("fetch(db.url).catch(() => undefined)")
         assert select.select([proxy], [], [], TIMEOUT)[0]
+
+
+@pytest.fixture
+def tls_node(cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Node:
+    """A node with a certificate that applications trust."""
+    extensions = ["-addext", "subjectAltName=IP:127.0.0.1", "-addext", "basicConstraints=CA:FALSE"]
+    cert, key = certificate(tmp_path, "server", *extensions)
+    monkeypatch.setitem(ENVIRONMENT, "NODE_EXTRA_CA_CERTS", cert)
+    node = cluster.add()
+    node.flags += ["--http-tls-cert", cert, "--http-tls-key", key]
+    node.start()
+    node.url = node.url.replace("http:", "https:")
+    return node
+
+
+def test_call_over_tls_replaces_a_dead_connection(launch: Launch, tls_node: Node) -> None:
+    application = launch()
+    with Forwarder(tls_node) as forwarder:
+        application(f'db = kvdb.connect("https://{forwarder.address}")')
+        assert application('await db.put("/key", "value")') is None
+        forwarder.connections.clear()
+        get = 'return (await db.get("/key", { deadlineMs: 1000 })).text'
+        assert "deadline" in application(get)
+        # A probe may have opened a second connection, which is dead too.
+        assert "value" in [application(get) for _ in range(3)]
+
+
+def test_call_over_tls_uses_the_web_proxy(launch: Launch, tls_node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    with Forwarder(tls_node, is_proxy=True) as proxy:
+        use_proxy(monkeypatch, "https", proxy.address)
+        application = launch()
+        application(f'db = kvdb.connect("{tls_node.url}")')
+        assert application('await db.put("/key", "value"); return (await db.get("/key")).text') == "value"
+        assert proxy.connections
+
+
+def test_refused_tls_handshake_is_not_retried(
+    launch: Launch, tls_node: Node, node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delitem(ENVIRONMENT, "NODE_EXTRA_CA_CERTS")
+    application = launch()
+    for url, cause in {tls_node.url: "certificate", node.url.replace("http:", "https:"): "version"}.items():
+        # A client that retried would outlast the test.
+        application(f'db = kvdb.connect("{url}", {{ retryForMs: 3_600_000 }})')
+        outcome, message = application('return db.put("/key", "").catch((error) => [error.outcome, error.message])')
+        assert (outcome, cause in message) == ("not_written", True), message
 
 
 def test_types_check_in_a_project_without_those_of_node(packages: Packages) -> None:

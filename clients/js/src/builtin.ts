@@ -2,6 +2,7 @@
 
 import type * as fs from "node:fs";
 import type * as http from "node:http";
+import type * as https from "node:https";
 import type * as path from "node:path";
 import type * as stream from "node:stream";
 
@@ -11,6 +12,7 @@ export const IS_PAGE = "document" in globalThis || "WorkerGlobalScope" in global
 interface Modules {
   "node:fs": typeof fs;
   "node:http": typeof http;
+  "node:https": typeof https;
   "node:path": typeof path;
   "node:process": NodeJS.Process;
   "node:stream": typeof stream;

@@ -115,7 +115,9 @@ export class Server {
     const cause = (error instanceof Error && error.cause instanceof Error ? error.cause : error) as Error;
     const { code = "", syscall = "" } = Object(cause) as { code?: string; syscall?: string };
     const message = messageOf(cause).trim() || code;
-    if (TLS_REFUSAL.test(code) || message === "bad port") {
+    // If the handshake fails while a write is pending, only the message has OpenSSL's reason.
+    const reason = code === "EPROTO" ? message.toUpperCase().replaceAll(" ", "_") : code;
+    if (TLS_REFUSAL.test(reason) || message === "bad port") {
       return new Misconfigured(`cannot connect to ${this.url}: ${message}`, { retry: true });
     }
     if (NO_CONNECTION.test(code + syscall))

@@ -12,9 +12,9 @@ import {
   messageOf,
   Misconfigured,
 } from "./errors.js";
+import { defaultFetch, isDirect } from "./http.js";
 import { UPLOAD_STEP_BYTES } from "./liveness.js";
 import { type Address, type Locate, Locator } from "./locator.js";
-import { directFetch, isDirect } from "./loopback.js";
 import { checkedList, checkedMs, checkOptions } from "./model.js";
 import { dataDirectories, findToken } from "./own-node.js";
 import { Scopes } from "./scope.js";
@@ -47,7 +47,7 @@ export interface ConnectOptions {
   probeTimeoutMs?: number;
   /** No attempt of a change takes effect later than this after it was sent. */
   maxDelayMs?: number;
-  /** Replaces the global `fetch`, for example to present a client certificate. */
+  /** Sends the client's requests, for example to present a client certificate. Under Node, it must not use HTTP/2. */
   fetch?: Fetch;
 }
 
@@ -96,7 +96,7 @@ export class Transport {
     const defaultTimeoutMs = urls.length > 1 ? 1000 : IS_PAGE ? Infinity : 6000;
     const timeoutMs = checkedMs("probeTimeoutMs", options.probeTimeoutMs ?? defaultTimeoutMs, 1);
     const failOver = (server: Server) => this.failOver(server);
-    this.servers = urls.map((url) => new Server(url, options.fetch ?? directFetch, timeoutMs, this.scopes, failOver));
+    this.servers = urls.map((url) => new Server(url, options.fetch ?? defaultFetch, timeoutMs, this.scopes, failOver));
     if (!this.servers[0]) throw new TypeError("no server given; pass a URL such as http://127.0.0.1:7070");
     this.current = this.servers[0];
     this.database = checkedDatabase(options.database);

@@ -50,7 +50,7 @@ function describe(error) {
 async function fetchWithTls(ca, cert, key) {
   const { Agent, fetch } = await import("undici");
   const read = (path) => path && readFileSync(path);
-  const dispatcher = new Agent({ connect: { ca: read(ca), cert: read(cert), key: read(key) } });
+  const dispatcher = new Agent({ allowH2: false, connect: { ca: read(ca), cert: read(cert), key: read(key) } });
   agents.push(dispatcher);
   return (url, init) => fetch(url, { ...init, dispatcher });
 }

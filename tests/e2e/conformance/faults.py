@@ -264,6 +264,44 @@ class RelayHandler(BaseRequestHandler):
                 (self.request if sender is node else node).sendall(data)
 
 
+class Forwarder(ThreadingTCPServer):
+    """Forwards bytes to a node, as a NAT does. As a web proxy, it first accepts a CONNECT, whatever its target."""
+
+    daemon_threads = True
+
+    def __init__(self, node: Node, is_proxy: bool = False) -> None:
+        super().__init__(("127.0.0.1", 0), ForwarderHandler)
+        self.address = f"127.0.0.1:{self.server_address[1]}"
+        self.node = node
+        self.is_proxy = is_proxy
+        self.connections: set[socket.socket] = set()
+        """Clearing this forgets the connections: they stay open, but carry nothing."""
+        threading.Thread(target=self.serve_forever, args=[0.02], daemon=True).start()
+
+    def server_close(self) -> None:
+        self.shutdown()
+        super().server_close()
+
+
+class ForwarderHandler(BaseRequestHandler):
+    server: Forwarder
+
+    def handle(self) -> None:
+        client = self.request
+        address = urlsplit(self.server.node.url)
+        self.server.connections.add(client)
+        with socket.create_connection((address.hostname, address.port), TIMEOUT) as node, suppress(ConnectionError):
+            if self.server.is_proxy:
+                assert client.recv(65536).startswith(b"CONNECT ")
+                client.sendall(b"HTTP/1.1 200 OK\r\n\r\n")
+            while (sender := select.select([client, node], [], [])[0][0]) and client in self.server.connections:
+                if not (data := sender.recv(65536)):
+                    return
+                (client if sender is node else node).sendall(data)
+            while client.recv(65536):
+                pass
+
+
 class Member(ThreadingHTTPServer):
     """A mock fleet member. Its response to a write has its own id as the dot, and names `holder`."""
 

@@ -1,6 +1,8 @@
 /**
- * Under Node, sends plain HTTP to this machine directly. With `NODE_USE_ENV_PROXY`, the global `fetch` would give such a
- * request and its token to the web proxy, and has no option against that.
+ * Under Node, sends requests through `node:http` and `node:https`. The global `fetch` has no option against two faults:
+ *
+ * - Over TLS it negotiates HTTP/2, where an abort resets only one stream. Retries would then reuse a dead connection.
+ * - With `NODE_USE_ENV_PROXY`, it gives a request to this machine, and its token, to the web proxy.
  */
 
 import type { Agent, IncomingMessage } from "node:http";
@@ -12,20 +14,20 @@ const LOOPBACK = /^http:\/\/(localhost|127(\.\d+){3}|\[::1\])(:\d+)?(\/|$)/i;
 const MAX_IDLE_MS = 4000;
 const STATUSES_WITHOUT_BODY = [204, 205, 304];
 
-let agent: Agent | undefined;
+let directAgent: Agent | undefined;
 
-/** Whether {@link directFetch} reaches a URL without the global `fetch`. */
+/** Whether {@link defaultFetch} reaches a URL on this machine, and never through a web proxy. */
 export function isDirect(url: string): boolean {
   return LOOPBACK.test(url) && builtin("node:http") !== undefined;
 }
 
-/** As `fetch`, for the options that this client uses. It follows no redirect of a server on this machine. */
-export function directFetch(url: string, init: RequestInit): Promise<Response> {
-  const http = builtin("node:http");
+/** As `fetch`, for the options that this client uses. Under Node, it follows no redirect. */
+export function defaultFetch(url: string, init: RequestInit): Promise<Response> {
+  const http = builtin(/^https:/i.test(url) ? "node:https" : "node:http");
   const stream = builtin("node:stream");
-  if (!http || !stream || !isDirect(url)) return fetch(url, init);
-  // Unlike the global agent, this one ignores the environment.
-  agent ??= new http.Agent({ keepAlive: true, timeout: MAX_IDLE_MS });
+  if (!http || !stream) return fetch(url, init);
+  // Other requests use Node's global agents, which have the proxy settings and close idle connections after 5 s.
+  const agent = isDirect(url) ? (directAgent ??= new http.Agent({ keepAlive: true, timeout: MAX_IDLE_MS })) : undefined;
   const { method, body } = init;
   const signal = init.signal ?? undefined;
   // The server stops a deletion whose client has gone only if it names itself.
@@ -35,7 +37,12 @@ export function directFetch(url: string, init: RequestInit): Promise<Response> {
   return new Promise<IncomingMessage>((resolve, reject) => {
     signal?.throwIfAborted();
     const request = http.request(url, { method, headers, agent }, resolve).on("error", reject);
-    const abort = () => request.destroy(new Error("the request was aborted"));
+    const abort = () => {
+      const error = new Error("the request was aborted");
+      request.destroy(error);
+      // A request that waits for a proxy's tunnel has no socket yet, so it would report the error only after that wait.
+      reject(error);
+    };
     signal?.addEventListener("abort", abort);
     request.on("close", () => signal?.removeEventListener("abort", abort));
     if (body instanceof Blob || body instanceof ReadableStream) {
