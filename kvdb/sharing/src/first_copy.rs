@@ -1,12 +1,19 @@
 //! Tracks whether a subscriber has had a first copy since it was admitted, or returned.
 //!
-//! **The rule.** It has had one once its number of other nodes' blocks has changed, and is not 0. Until then, it wants no block if it lacked
-//! some of its admitter's, and otherwise only those that were written after it joined, both by its own clock and by its admitter's.
+//! **The rule.** It has had one once it has gained another node's block, and has all the blocks that its admitter had, its *target*. Until
+//! then, it wants no block that may have been written before it joined:
+//!
+//! | Its copy | It wants |
+//! | --- | --- |
+//! | Lacks some of the target, and has gained nothing | No block |
+//! | Lacks some of the target, but has gained rows, such as another newcomer's | The blocks that were written after that gain |
+//! | Had the whole target when it joined | The blocks that were written later, both by its own clock and by its admitter's |
 
+use crdt::{VersionVector, WallTime};
 use kvdb_proto::PeerId;
 use kvdb_proto::internal::WantedBlocks;
 
-use super::LocalCopy;
+use super::{Host, LocalCopy};
 
 /// A subscriber's state at its last admission or return.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -31,13 +38,23 @@ impl Entrance {
         }
     }
 
-    /// What the node wants with this copy.
-    pub(crate) fn wanted_with(&self, me: &PeerId, copy: Option<&LocalCopy>) -> WantedBlocks {
-        if [0, self.blocks].contains(&others_blocks(me, copy)) {
-            self.wanted
-        } else {
-            WantedBlocks::All
+    /// Applies the rule to the node's copy, and returns what it wants now. `target` is empty once the node has had all of it.
+    pub(crate) fn review(
+        &mut self,
+        me: &PeerId,
+        target: &VersionVector,
+        host: &Host<'_>,
+    ) -> WantedBlocks {
+        if [0, self.blocks].contains(&others_blocks(me, host.copy)) {
+            return self.wanted;
         }
+        if host.copy.is_some_and(|copy| copy.merged.dominates(target)) {
+            return WantedBlocks::All;
+        }
+        if self.wanted == WantedBlocks::None {
+            self.wanted = WantedBlocks::Since(WallTime(host.now_ms));
+        }
+        self.wanted
     }
 }
 

@@ -157,9 +157,11 @@ impl Group {
             return Err(TicketRefusal::Unknown.into());
         }
         group.record.phase = Phase::Subscribed;
-        group.record.target = target;
+        // The earlier target decides whether the node has had its first copy.
+        group.record.target = earlier.map_or_default(|it| it.target().clone());
         group.record.used_ticket = Some(ticket.id());
         group.refresh(host);
+        group.record.target = target;
         let mut admissions = roster.changes_of(&me).filter(|change| change.step == 0);
         let is_new_admission =
             earlier.is_none_or(|it| admissions.any(|new| !it.roster().changes.contains(new)));
@@ -173,6 +175,9 @@ impl Group {
                 WantedBlocks::None
             };
             group.record.entrance = Entrance::new(&me, host.copy, group.wanted);
+        } else if group.wanted == WantedBlocks::All {
+            // The new target is no part of a first copy.
+            group.record.entrance = Entrance::default();
         }
         Ok(group)
     }
@@ -204,6 +209,7 @@ impl Group {
             roster,
             review,
             entrance,
+            target,
             ..
         } = &mut self.record;
         review.recover_cutoffs(roster, &me);
@@ -213,7 +219,7 @@ impl Group {
         if roster.right(&me) == Some(Right::Removed) || review.has_unheard_removal(roster, &me) {
             *entrance = Entrance::new(&me, host.copy, WantedBlocks::None);
         }
-        self.wanted = entrance.wanted_with(&me, host.copy);
+        self.wanted = entrance.review(&me, target, host);
         let Some(copy) = host.copy else { return };
         review.update_cutoffs(roster, &me, copy);
         roster.declare(id, me, review.declaration(true), host);

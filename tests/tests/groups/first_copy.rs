@@ -154,6 +154,38 @@ fn node_gets_no_deleted_value_that_its_admitter_had_not_received() {
 }
 
 #[test]
+fn rows_of_another_newcomer_are_no_first_copy() {
+    let [mut a, mut writing, mut empty] = peers(["a", "writing", "empty"]);
+    ok(&a, "share notes");
+    delete_password(&a, false);
+    let ids = [&writing, &empty].map(Node::peer_id);
+    writing.stop();
+    empty.stop();
+    let tickets = ids.map(|id| ok(&a, &format!("share notes --peer {id}")));
+    a.stop();
+    for (node, ticket) in [&mut writing, &mut empty].into_iter().zip(tickets) {
+        start(node);
+        ok(node, &format!("subscribe {ticket} --no-wait"));
+    }
+    ok(&writing, "put /own x");
+    ok(
+        &empty,
+        &format!("peers --dial {}", harness::loopback(writing.peer)),
+    );
+    wait_keys(&[&empty], "own");
+    start(&mut a);
+    for node in [&mut writing, &mut empty] {
+        ok(
+            &a,
+            &format!("peers --dial {}", harness::loopback(node.peer)),
+        );
+        wait_keys(&[node], "kept own");
+        node.stop();
+        assert!(!on_disk(&node.path("data"), PASSWORD.as_bytes()));
+    }
+}
+
+#[test]
 fn subscriber_that_left_an_empty_group_gets_no_deleted_value_at_its_return() {
     let [a, mut b] = peers(["a", "b"]);
     form(&[&a, &b]);

@@ -27,7 +27,7 @@ pub enum WantedBlocks {
     /// It has its first copy.
     #[default]
     All,
-    /// It has no first copy, but lacked no block of its admitter at this time.
+    /// It has no complete first copy, but takes the blocks that were written from this time on.
     Since(WallTime),
     /// It awaits its first copy.
     None,

@@ -190,3 +190,22 @@ fn node_dates_its_admission_by_the_later_of_both_clocks() {
         assert_eq!(world.group(1).wanted_blocks(), expected);
     }
 }
+
+#[test]
+fn node_with_a_part_of_its_first_copy_wants_only_later_blocks() {
+    let mut world = World::new(0);
+    world.admit(0, 1, Right::Write);
+    world.settle(&[0, 1]);
+    let [first, second] = [0, 0].map(|node| world.write(node));
+    world.admit(0, 2, Right::Write);
+    let other = world.write(1);
+    world.now += Duration::from_secs(100);
+    let later = WantedBlocks::Since(crdt::WallTime(world.now.as_secs() * 1_000));
+    for (block, wanted) in [(other, later), (first, later), (second, WantedBlocks::All)] {
+        world.nodes[2].merged.raise(block, 1);
+        world.with(2, |_, _| ());
+        world.restart(2);
+        assert_eq!(world.group(2).wanted_blocks(), wanted);
+        world.now += Duration::from_secs(1);
+    }
+}

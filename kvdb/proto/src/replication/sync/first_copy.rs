@@ -3,7 +3,7 @@
 //! **The rule.** A *newcomer*, a peer without a first copy, gets no block. This node reports the withheld blocks as compacted, so a peer of
 //! any release fetches rows.
 //!
-//! A subscriber knows from its admission whether it is a newcomer, and then states that in each round. If it lacked nothing then, it is one only
+//! A subscriber knows from its admission whether it is a newcomer, and then states that in each round. If it lacked nothing then, or has a part of its copy, it is one only
 //! for a sender that has older blocks for it. Any other peer is one if it lacks the
 //! [start](Local::shares_start) of this node's history, and was not known before that start. Fleet members hold everything, and are never
 //! newcomers.
