@@ -280,6 +280,23 @@ fn restart_corrects_a_flipped_bit_in_a_table_that_the_node_has_found() {
 }
 
 #[test]
+fn restart_corrects_a_flipped_bit_in_a_large_value() {
+    let mut node = filled();
+    let files = fs::read_dir(node.path("data/store")).unwrap();
+    let mut files = files.map(|it| it.unwrap().path());
+    let blob = files.find(|path| path.extension().is_some_and(|it| it == "blob"));
+    let blob = blob.unwrap();
+    let mut bytes = fs::read(&blob).unwrap();
+    bytes[500] ^= 1;
+    fs::write(blob, bytes).unwrap();
+    node.start();
+    assert!(!node.client(&["verify"]).status.success());
+    node.stop();
+    node.start();
+    assert_eq!(readable(&node).len() as u64, KEYS);
+}
+
+#[test]
 fn corruption_under_a_running_node_costs_no_readable_value() {
     let original = compacted();
     for block in Block::ALL {

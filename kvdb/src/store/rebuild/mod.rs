@@ -37,16 +37,22 @@ impl RocksStore {
         loss_number(&self.0.inner)
     }
 
-    /// Whether the user has asked for a rebuild, or one would correct or remove a corrupt table without a loss. May read the whole store.
+    /// Whether the user has asked for a rebuild, or one would correct a bit or remove a corrupt table without a loss. May read the whole store.
     pub(super) fn needs_rebuild(&self, options: &StoreOptions) -> bool {
         let check = || {
             if options.accept_loss == Some(self.loss_number()?) {
                 return Ok(true);
             }
             let tables = self.corrupt_tables()?;
-            for table in &tables {
-                let file = self.path().join(table.name.trim_start_matches('/'));
-                if files::has_flipped_bit(&file).map_err(StoreError::directory)? {
+            let names = tables.iter().map(|it| it.name.trim_start_matches('/'));
+            let mut suspects: Vec<_> = names.map(|name| self.path().join(name)).collect();
+            // RocksDB does not name a corrupt blob file.
+            if suspects.is_empty() && !self.corrupt().is_empty() {
+                let blobs = files::on_disk(self.path(), "blob").map_err(StoreError::directory)?;
+                suspects.extend(blobs.into_values());
+            }
+            for file in &suspects {
+                if files::has_flipped_bit(file).map_err(StoreError::directory)? {
                     return Ok(true);
                 }
             }

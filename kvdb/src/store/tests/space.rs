@@ -295,7 +295,8 @@ fn with_corrupt_blob() -> Fixture {
         .pop_first()
         .unwrap();
     let mut bytes = std::fs::read(&blob).unwrap();
-    bytes[1_000] ^= 1;
+    // A start would correct a single bit.
+    bytes[1_000] ^= 3;
     std::fs::write(blob, bytes).unwrap();
     fixture
 }
