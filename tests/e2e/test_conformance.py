@@ -1830,7 +1830,8 @@ def test_cli_lock_repeats_a_failed_release(fleet: Fleet) -> None:
     assert (done.returncode, done.stderr, fleet.admin.get("/cli-release").status_code) == (0, "", 404)
 
 
-def test_cli_wait_outlasts_an_outage_of_a_peer(cluster: Cluster) -> None:
+@pytest.mark.parametrize("flags", [[], ["--db=default"]])
+def test_cli_wait_outlasts_an_outage_of_a_peer(cluster: Cluster, flags: list[str]) -> None:
     reads = 0
 
     def fail_some() -> None:
@@ -1845,7 +1846,7 @@ def test_cli_wait_outlasts_an_outage_of_a_peer(cluster: Cluster) -> None:
     with Proxy(node) as proxy:
         proxy.after_read = fail_some
         proxy.rewrite = lambda body: body if reads > 4 else body.replace(b'"caught_up":true', b'"caught_up":false')
-        done = cli(proxy.url, "wait", f"--wait={RETRY_MS}ms")
+        done = cli(proxy.url, "wait", f"--wait={RETRY_MS}ms", *flags)
     assert (done.returncode, reads > 4) == (0, True), done.stderr
 
 
