@@ -20,7 +20,7 @@ use super::search::Search;
 use super::{
     Founding, GroupError, GroupId, GroupProtocol, MAX_CHANGES, MAX_VECTOR_ENTRIES, Presence,
     Request, Response, Right, Roster, SubscriptionState, Ticket, TicketAdmission, TicketIssuer,
-    TicketRefusal, bounded,
+    TicketRefusal, bounded, union,
 };
 use kvdb_proto::internal::codec::WireError;
 use kvdb_proto::replication::Moment;
@@ -161,7 +161,12 @@ impl Group {
         group.record.target = earlier.map_or_default(|it| it.target().clone());
         group.record.used_ticket = Some(ticket.id());
         group.refresh(host);
-        group.record.target = target;
+        // An enclosed admission may be older than the one whose blocks the node still awaits.
+        if ticket.admission().is_some() {
+            group.extend_target(&target);
+        } else {
+            group.record.target = target;
+        }
         let mut admissions = roster.changes_of(&me).filter(|change| change.step == 0);
         let is_new_admission =
             earlier.is_none_or(|it| admissions.any(|new| !it.roster().changes.contains(new)));
@@ -322,6 +327,10 @@ impl Group {
     /// The blocks that this node must have before it counts as caught up.
     pub fn target(&self) -> &VersionVector {
         &self.record.target
+    }
+
+    fn extend_target(&mut self, blocks: &VersionVector) {
+        self.record.target = bounded(&union([self.target(), blocks].into_iter()));
     }
 
     /// What this node may get as blocks.
@@ -592,7 +601,7 @@ impl Group {
     /// Records that the copy is gone. `kept` are the blocks that the group has, which this node must fetch if it subscribes again.
     pub fn leave(&mut self, kept: &VersionVector, host: &Host<'_>) {
         self.record.phase = Phase::Leaving;
-        self.record.target = bounded(kept);
+        self.extend_target(kept);
         self.record.entrance = Entrance::EMPTY;
         self.wanted = WantedBlocks::None;
         self.exchanges.clear();

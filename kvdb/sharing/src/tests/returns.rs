@@ -209,3 +209,19 @@ fn node_with_a_part_of_its_first_copy_wants_only_later_blocks() {
         world.now += Duration::from_secs(1);
     }
 }
+
+#[test]
+fn neither_an_older_ticket_nor_a_return_lowers_an_unmet_target() {
+    let mut world = World::new(0);
+    world.write(0);
+    let older = world.issue_to(0, 1, Right::Write).unwrap();
+    let later = world.write(0);
+    let newer = world.issue_to(0, 1, Right::Write).unwrap();
+    for ticket in [newer, older] {
+        world.redeem(1, &ticket).unwrap();
+        assert_eq!(world.group(1).target().get(&later), 1);
+    }
+    world.force_leave(1);
+    world.resume(1);
+    assert_eq!(world.group(1).target().get(&later), 1);
+}
