@@ -234,6 +234,9 @@ class ScriptedRequest(BaseHTTPRequestHandler):
             with suppress(ConnectionError):
                 for event in iter(self.server.events.get, None):
                     self.wfile.write(event.encode())
+                    # The client connects again, and this request must not take the events of the next one.
+                    if event.startswith("event: reset"):
+                        break
         elif "/keys" in url.path:
             key = query.get("key") or url.path.partition("/keys")[2]
             number, value = self.server.stored[key]
@@ -297,7 +300,7 @@ def test_reset_discards_the_pending_batch(driver: Driver, script: Script) -> Non
     local = script.map_in(driver)
     script.put("/pending", 2, "c2", batch_end=False)
     script.send("reset", reason="too_old")
-    script.hang_up()
+    wait_until(lambda: len(script.starts) == 2)
     script.put("/b", 3, batch_end=False)
     script.send("listed", "c3")
     wait_until(lambda: snapshot(local) == {"/b": b"3"})
