@@ -9,8 +9,10 @@
 //!          | "kvdbticket2_" + base64url(charter, the same items)
 //! charter  = owner or empty, time of the succession + 1 or 0
 //! record   = 4, group, database, generation, phase, version vector, [ticket id, verifier, right, expiry, …], roster, review, extension, disputes,
-//!            charter, [version vector at the arrival?], [inherited relay, …], uses, [[peer, given address], …], used ticket id?
+//!            charter, [version vector at the arrival?], [inherited relay, …], uses, [[peer, given address], …], entrance,
+//!            used ticket id?
 //!
+//! entrance    = number of other nodes' blocks, wanted blocks as in a sync frame, time of the join + 1 or 0
 //! uses        = [[ticket id, limit, [bearer, …]], …]
 //! abridged    = digest, [part id, …], roster, extension
 //! review      = term + 1 or 0, [change id, …], cutoffs, [version vector?], [[peer, version vector], …]
@@ -259,7 +261,7 @@ records! {
     CopyReview [term: Capped("a term"), heard: CHANGE_IDS, cutoffs: CUTOFFS, heard_at, at_removal: Map("writers", MAX_CHANGES, Standard, Standard)];
     Ticket [secret, group: "a group", database: "a name", generation: "a generation", read_only: "a right", issuer, addresses: ADDRESSES, extension: Tail(Variant), charter: Omitted];
     StoredTicket [id, verifier: "a verifier", right: RIGHT, expires_ms: "an expiry", uses: Omitted];
-    Entrance [blocks: "a count", wanted];
+    Entrance [blocks: "a count", wanted, joined_ms: Capped("a time")];
     Uses [limit: "a count", bearers: Set("bearers", MAX_USES as usize, Standard)];
     Record [
         version: OneOf("a version", &[0, 1, 2, 3, RECORD_VERSION]), id: "a group", name: "a name", generation: "a generation",

@@ -1,13 +1,8 @@
 //! Tracks whether a subscriber has had a first copy since it was admitted, or returned.
 //!
 //! **The rule.** It has had one once it has gained another node's block, and has all the blocks that its admitter had, its *target*. Until
-//! then, it wants no block that may have been written before it joined:
-//!
-//! | Its copy | It wants |
-//! | --- | --- |
-//! | Lacks some of the target, and has gained nothing | No block |
-//! | Lacks some of the target, but has gained rows, such as another newcomer's | The blocks that were written after that gain |
-//! | Had the whole target when it joined | The blocks that were written later, both by its own clock and by its admitter's |
+//! then, it wants only the blocks that were written after it joined, both by its own clock and by its admitter's. While it lacks some of the
+//! target and has gained nothing, it wants no block at all.
 
 use crdt::{VersionVector, WallTime};
 use kvdb_proto::PeerId;
@@ -22,6 +17,8 @@ pub(crate) struct Entrance {
     pub(crate) blocks: u64,
     /// What it wants until its first copy.
     pub(crate) wanted: WantedBlocks,
+    /// When it joined, in Unix ms, if it wants no block at first. After a return, the first review sets this.
+    pub(crate) joined_ms: Option<u64>,
 }
 
 impl Entrance {
@@ -29,12 +26,14 @@ impl Entrance {
     pub(crate) const EMPTY: Self = Self {
         blocks: 0,
         wanted: WantedBlocks::None,
+        joined_ms: None,
     };
 
     pub(crate) fn new(me: &PeerId, copy: Option<&LocalCopy>, wanted: WantedBlocks) -> Self {
         Self {
             blocks: others_blocks(me, copy),
             wanted,
+            joined_ms: None,
         }
     }
 
@@ -45,16 +44,19 @@ impl Entrance {
         target: &VersionVector,
         host: &Host<'_>,
     ) -> WantedBlocks {
+        let if_partial = match self.wanted {
+            WantedBlocks::None => {
+                WantedBlocks::Since(WallTime(*self.joined_ms.get_or_insert(host.now_ms)))
+            }
+            wanted => wanted,
+        };
         if [0, self.blocks].contains(&others_blocks(me, host.copy)) {
-            return self.wanted;
+            self.wanted
+        } else if host.copy.is_some_and(|copy| copy.merged.dominates(target)) {
+            WantedBlocks::All
+        } else {
+            if_partial
         }
-        if host.copy.is_some_and(|copy| copy.merged.dominates(target)) {
-            return WantedBlocks::All;
-        }
-        if self.wanted == WantedBlocks::None {
-            self.wanted = WantedBlocks::Since(WallTime(host.now_ms));
-        }
-        self.wanted
     }
 }
 

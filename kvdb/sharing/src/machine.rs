@@ -171,15 +171,18 @@ impl Group {
         let is_new_admission =
             earlier.is_none_or(|it| admissions.any(|new| !it.roster().changes.contains(new)));
         if is_new_admission || group.wanted == WantedBlocks::None {
+            // Either clock may be slow, and an enclosed admission may be old.
+            let joined_ms = roster.declared_at(&by).unwrap_or(0).max(host.now_ms);
             let has_target = |copy: &LocalCopy| copy.merged.dominates(group.target());
             group.wanted = if host.copy.is_some_and(has_target) {
-                // Either clock may be slow, and an enclosed admission may be old.
-                let admitted_at = roster.declared_at(&by).unwrap_or(0);
-                WantedBlocks::Since(WallTime(admitted_at.max(host.now_ms)))
+                WantedBlocks::Since(WallTime(joined_ms))
             } else {
                 WantedBlocks::None
             };
-            group.record.entrance = Entrance::new(&me, host.copy, group.wanted);
+            group.record.entrance = Entrance {
+                joined_ms: (group.wanted == WantedBlocks::None).then_some(joined_ms),
+                ..Entrance::new(&me, host.copy, group.wanted)
+            };
         } else if group.wanted == WantedBlocks::All {
             // The new target is no part of a first copy.
             group.record.entrance = Entrance::default();
@@ -223,8 +226,10 @@ impl Group {
         // A readmission can arrive in a roster, before the node has joined again.
         if roster.right(&me) == Some(Right::Removed) || review.has_unheard_removal(roster, &me) {
             *entrance = Entrance::new(&me, host.copy, WantedBlocks::None);
+            self.wanted = WantedBlocks::None;
+        } else {
+            self.wanted = entrance.review(&me, target, host);
         }
-        self.wanted = entrance.review(&me, target, host);
         let Some(copy) = host.copy else { return };
         review.update_cutoffs(roster, &me, copy);
         roster.declare(id, me, review.declaration(true), host);

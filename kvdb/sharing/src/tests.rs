@@ -959,14 +959,14 @@ fn ticket_and_record_keep_their_bytes() {
     assert_pinned(&messages, "62547ca9c8add66b");
 }
 
-/// A founder's record in version 2, which lacks the eight bytes from the default charter on. Version 3 lacks the last four of those.
+/// A founder's record in version 2, which lacks the nine bytes from the default charter on. Version 3 lacks the last five of those.
 fn released_record(group: &Group) -> bytes::Bytes {
     let mut group = group.clone();
     for ticket in &mut group.record.tickets {
         ticket.uses = None;
     }
     let current = group.encode();
-    let [4, fields @ .., 0x40, 0, 0x80, 0x80, 0x80, 0x80, 0, 1] = &current[..] else {
+    let [4, fields @ .., 0x40, 0, 0x80, 0x80, 0x80, 0x80, 0, 1, 0] = &current[..] else {
         panic!("not a founder's record: {current:x?}");
     };
     let released = bytes::Bytes::from([&[2], fields].concat());

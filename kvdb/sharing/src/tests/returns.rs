@@ -199,8 +199,9 @@ fn node_with_a_part_of_its_first_copy_wants_only_later_blocks() {
     let [first, second] = [0, 0].map(|node| world.write(node));
     world.admit(0, 2, Right::Write);
     let other = world.write(1);
+    let joined_ms = world.group(2).record.entrance.joined_ms.unwrap();
+    let later = WantedBlocks::Since(crdt::WallTime(joined_ms));
     world.now += Duration::from_secs(100);
-    let later = WantedBlocks::Since(crdt::WallTime(world.now.as_secs() * 1_000));
     for (block, wanted) in [(other, later), (first, later), (second, WantedBlocks::All)] {
         world.nodes[2].merged.raise(block, 1);
         world.with(2, |_, _| ());

@@ -171,6 +171,6 @@ fn record_keeps_the_bytes_of_its_uses_and_addresses() {
     let uses = [&[0x81, 0x83], &id[..], &[2, 0x81], &peer].concat();
     let addresses = [&[0x81, 0x82], &peer[..], &[0x48, 4, 10, 0, 0, 1, 6, 0, 1]].concat();
     let bytes = group.encode();
-    assert!(bytes.starts_with(&[4]) && bytes.ends_with(&[uses, addresses, vec![0, 1]].concat()));
+    assert!(bytes.starts_with(&[4]) && bytes.ends_with(&[uses, addresses, vec![0, 1, 0]].concat()));
     assert_eq!(read_any(&bytes), 1);
 }
